@@ -18,6 +18,8 @@ use std::{
     time::Duration,
 };
 use stead_agent::{files::unpack, frame, frame::Frame};
+use stead_cluster_file::ClusterSpec;
+use stead_core::Failure;
 use stead_fleet::{
     database::{Log, replay::replay, sqlite::Database},
     health::probe::{age_in_message, ages_in_table},
@@ -49,12 +51,6 @@ use stead_metal::{
     dhcp::Offer,
     tftp::{Reply, Request, Transfer},
 };
-use stead_model::{
-    ClusterSpec, Failure, MachineFile, NodeSpec, PodFile, Recipe, agent,
-    kubeadm::translate,
-    metal::BootChoice,
-    programs::{VersionOf, VersionPart},
-};
 use stead_node::api::{Route, route};
 use stead_one::{disks, document, instance, instance::raw, lxdrc, payload};
 use stead_os::{
@@ -63,6 +59,13 @@ use stead_os::{
     qmp::Message as QmpMessage,
 };
 use stead_placement::{Policy, check, place, plan};
+use stead_pod::file::PodFile;
+use stead_spec::{
+    MachineFile, NodeSpec, Recipe, agent,
+    kubeadm::translate,
+    metal::BootChoice,
+    programs::{VersionOf, VersionPart},
+};
 use stead_switch::{
     control,
     control::Response,
@@ -187,7 +190,7 @@ pub fn cluster_file(data: &[u8]) {
             macs.sort();
             macs.dedup();
             assert_eq!(macs.len(), all, "two interfaces have the same MAC address");
-            if let Ok(topology) = stead_model::Topology::from_spec(&cluster) {
+            if let Ok(topology) = stead_cluster_file::Topology::from_spec(&cluster) {
                 assert_eq!(topology.nodes.len(), nodes.len());
             }
         }
@@ -199,7 +202,7 @@ pub fn cluster_file(data: &[u8]) {
 pub fn linuxkit_file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let name = "node".parse().expect("a valid image name");
-    if let Ok(imported) = stead_model::linuxkit::import("node.yml", text, name)
+    if let Ok(imported) = stead_image::linuxkit::import("node.yml", text, name)
         && let Err(error) = Recipe::from_yaml("recipe.yaml", &imported.recipe)
     {
         assert!(error.key.is_some(), "{error}");
@@ -244,8 +247,8 @@ pub fn kind_file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let base = ClusterSpec::from_yaml("", BASE).expect("a valid cluster file");
     let template =
-        stead_model::cluster::template::Template::from_spec(&base).expect("a generated cluster file");
-    if let Ok(converted) = stead_model::kind::convert("kind.yaml", text, &template, None) {
+        stead_cluster_file::template::Template::from_spec(&base).expect("a generated cluster file");
+    if let Ok(converted) = stead_cluster_file::kind::convert("kind.yaml", text, &template, None) {
         ClusterSpec::from_yaml("cluster.yaml", &converted.text).expect("the converted file is valid");
     }
 }
@@ -328,7 +331,7 @@ pub fn agent_requests(data: &[u8]) {
         Route::Resume => read::<agent::ResumeRequest>(body),
         // It holds a key, so it cannot be printed.
         Route::Certificate => drop(serde_json::from_slice::<agent::RenewalRequest>(body)),
-        Route::Routes => read::<Vec<stead_model::node::SharedRoute>>(body),
+        Route::Routes => read::<Vec<stead_spec::node::SharedRoute>>(body),
         Route::Fault => read::<agent::FaultRequest>(body),
         Route::StopServices | Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),
         Route::Status

@@ -2,8 +2,7 @@
 
 use std::{io, path::Path};
 use stead_cluster::up::UpRequest;
-use stead_model::ClusterSpec;
-use stead_model::compose;
+use stead_cluster_file::ClusterSpec;
 use stead_scenario::{
     Experiment, Scenario, checks,
     history::{AssertionLog, History, Recorder},
@@ -49,15 +48,15 @@ pub fn scenario_history(data: &[u8]) {
 /// A directory whose only file, `own.env`, has the same text as the compose file.
 struct Directory<'a>(&'a str);
 
-impl compose::Surroundings for Directory<'_> {
+impl stead_compose::Surroundings for Directory<'_> {
     fn variable(&self, _: &str) -> Option<String> {
         None
     }
     fn read(&self, path: &Path) -> io::Result<String> {
         if path == Path::new("own.env") { Ok(self.0.to_owned()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
-    fn kind(&self, _: &Path) -> compose::PathKind {
-        compose::PathKind::FileOrDirectory
+    fn kind(&self, _: &Path) -> stead_compose::PathKind {
+        stead_compose::PathKind::FileOrDirectory
     }
     fn directory_name(&self) -> String {
         "project".to_owned()
@@ -67,13 +66,16 @@ impl compose::Surroundings for Directory<'_> {
 /// A converted compose file must be a valid cluster that has each probed node.
 pub fn compose_file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let _ = compose::Project::read("", "services: {a: {image: a, env_file: own.env}}", &Directory(text));
-    let Ok(project) = compose::Project::read("compose.yaml", text, &Directory(text)) else { return };
-    let image =
-        compose::NodeImage { name: "image".parse().expect("a valid name"), settings: Default::default() };
+    let _ =
+        stead_compose::Project::read("", "services: {a: {image: a, env_file: own.env}}", &Directory(text));
+    let Ok(project) = stead_compose::Project::read("compose.yaml", text, &Directory(text)) else { return };
+    let image = stead_spec::program::NodeImage {
+        name: "image".parse().expect("a valid name"),
+        settings: Default::default(),
+    };
     let images = project.services.iter().map(|service| (service.name.clone(), image.clone())).collect();
-    for purpose in [compose::Purpose::Up, compose::Purpose::Test] {
-        let storage = compose::Storage { purpose, volumes: "/volumes".as_ref() };
+    for purpose in [stead_compose::Purpose::Up, stead_compose::Purpose::Test] {
+        let storage = stead_compose::Storage { purpose, volumes: "/volumes".as_ref() };
         let Ok(spec) = project.cluster(&images, storage) else { continue };
         spec.check().expect("the converted file is valid");
         assert!(project.probes(&images).iter().all(|probe| spec.entry(&probe.node).is_some()));

@@ -2,8 +2,8 @@
 
 use std::{io::Cursor, path::Component};
 use stead_cluster::Record;
+use stead_core::format;
 use stead_image::kernel::bzimage;
-use stead_model::format;
 use stead_operations::{archive::check_entries, snapshot::Snapshot};
 
 /// A kernel that is extracted from a bzImage must have a PVH entry point.

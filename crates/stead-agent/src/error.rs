@@ -2,7 +2,8 @@
 
 use crate::{frame::MAX_PAYLOAD, tls::TlsError};
 use std::{error::Error as StdError, io, net::SocketAddr};
-use stead_model::{Failure, FailureKind, NodeName, agent::ErrorBody};
+use stead_core::{Failure, FailureKind, NodeName};
+use stead_spec::agent::ErrorBody;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -70,7 +71,7 @@ pub enum ClientError {
         operation: &'static str,
         node: NodeName,
         agent_version: u32,
-        /// Always [`stead_model::agent::PROTOCOL`].
+        /// Always [`stead_spec::agent::PROTOCOL`].
         client_version: u32,
     },
     /// The command and its environment do not fit in one frame.

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use std::io::{self, Write};
-use stead_model::agent::{ExecExit, TerminalSize};
+use stead_spec::agent::{ExecExit, TerminalSize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
 type Stream = TokioIo<Upgraded>;

@@ -4,7 +4,7 @@
 //! which kinds their peer may send; the codec does not.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use stead_model::agent::{ExecExit, ExecRequest, TerminalSize};
+use stead_spec::agent::{ExecExit, ExecRequest, TerminalSize};
 
 /// Maximum payload size, in bytes. This limits how much memory a peer can make the receiver allocate. Larger data is
 /// split across frames.

@@ -2,7 +2,7 @@
 //!
 //! This crate implements the transport: mutual TLS, HTTP/1.1 and the frames of `exec`. The `pki` feature adds the
 //! per-cluster certificate authority, and the `files` feature adds the tar archives used to copy files. The messages
-//! are defined in `stead_model::agent`, and the server is in `stead-node`.
+//! are defined in `stead_spec::agent`, and the server is in `stead-node`.
 
 pub mod client;
 mod error;

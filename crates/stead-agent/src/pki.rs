@@ -10,7 +10,7 @@ use rcgen::{
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::net::IpAddr;
-use stead_model::{ClusterName, NodeName};
+use stead_core::{ClusterName, NodeName};
 use time::Duration;
 
 pub use time::OffsetDateTime;

@@ -19,11 +19,11 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use stead_model::{
+use stead_core::{
     NodeName,
     format::{Format, Stored},
-    node::AgentSpec,
 };
+use stead_spec::node::AgentSpec;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 

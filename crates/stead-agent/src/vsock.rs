@@ -6,7 +6,7 @@ use std::{
     io,
     time::{Duration, SystemTime},
 };
-use stead_model::node::AGENT_PORT;
+use stead_spec::node::AGENT_PORT;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The start of the console message with which a node reports that it cannot serve [`Service::Agent`].

@@ -5,13 +5,13 @@ use crate::{ClusterError, Host, Record, state::formats};
 use serde::Deserialize;
 use serde_json::Value;
 use std::io;
-use stead_image::digest;
-use stead_model::{
-    ClusterName, ClusterSpec, Failure, FailureKind, ImageName,
-    cluster::template::{Template, differences},
-    preseed::RawScalar,
-    text::one_line,
+use stead_cluster_file::{
+    ClusterSpec,
+    template::{Template, differences},
 };
+use stead_core::{ClusterName, Failure, FailureKind, ImageName, text::one_line};
+use stead_image::digest;
+use stead_spec::preseed::RawScalar;
 
 /// Why `stead create` does not touch an existing cluster.
 #[derive(Debug, thiserror::Error)]

@@ -3,8 +3,9 @@
 //! Those releases searched the cluster's name itself. A node that runs with such a spec keeps it, because a changed spec
 //! would restart the node.
 
-use stead_model::{ClusterSpec, NodeSpec};
+use stead_cluster_file::ClusterSpec;
 use stead_network::domain;
+use stead_spec::NodeSpec;
 
 /// The default cluster name. It is a public top-level domain, to which `registry.k8s.io` redirects downloads.
 const PUBLIC: &str = "dev";
@@ -73,7 +74,7 @@ fn others<'a>(no_proxy: &'a [String], cluster: &str) -> Vec<&'a String> {
 mod tests {
     use super::*;
     use crate::fixtures::desired_state;
-    use stead_model::{EngineKind, http_proxy::HttpProxy};
+    use stead_core::{EngineKind, http_proxy::HttpProxy};
 
     #[test]
     fn public_names_below_the_default_name_are_not_the_clusters() {

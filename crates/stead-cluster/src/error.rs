@@ -12,12 +12,12 @@ pub use unhealthy::Unhealthy;
 
 use std::{io, path::PathBuf};
 use stead_agent::{ClientError, pki::PkiError};
+use stead_core::{ClusterName, Failure, FailureKind, NodeName};
 use stead_files::state::StateError;
 use stead_image::ImageError;
 use stead_incus::quorum::NoQuorum;
 use stead_machine::{TeardownError, node::compat::CompatError};
 use stead_metal::ServeError;
-use stead_model::{ClusterName, Failure, FailureKind, NodeName};
 use stead_network::capture::CaptureError;
 use stead_os::CommandError;
 use tokio::task::JoinError;

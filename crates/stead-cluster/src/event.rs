@@ -1,7 +1,7 @@
 //! Progress events that cluster operations send to the command line.
 
 use serde::Serialize;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use tokio::sync::mpsc::UnboundedSender;
 
 /// A progress event.

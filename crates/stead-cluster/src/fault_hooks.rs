@@ -3,7 +3,7 @@
 use crate::{Cluster, ClusterError, Events, Layout, Record, state::faults::Entry};
 use futures_util::future::LocalBoxFuture;
 use std::{collections::BTreeSet, fmt::Debug};
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 pub trait FaultHooks: Debug + Sync {
     /// Describes the faults that [`Self::resume`] would end.

@@ -9,14 +9,15 @@ use crate::{
 };
 use std::{collections::BTreeMap, path::Path};
 use stead_agent::Identity;
+use stead_cluster_file::ClusterSpec;
+use stead_core::{Bytes, Digest, EngineKind, NodeName};
 use stead_machine::{
     MachinePhase, MachineState,
     host::{Device, HostFacts},
 };
-use stead_model::{
-    Artifact, Bytes, ClusterSpec, Digest, EngineKind, Manifest, NodeName,
+use stead_spec::{
+    Artifact, Backend, Manifest,
     agent::{EngineState, EngineStatus, NodePhase, NodeStatus},
-    cluster::Backend,
     manifest::{Boot, FlatArtifact, Layer},
     recipe::RecipeKind,
 };

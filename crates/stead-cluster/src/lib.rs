@@ -76,21 +76,21 @@ impl Host {
     pub fn store(&self) -> Result<Store, ClusterError> {
         Ok(self.stores().own()?)
     }
-    pub fn layout(&self, cluster: &stead_model::ClusterName) -> Layout {
+    pub fn layout(&self, cluster: &stead_core::ClusterName) -> Layout {
         Layout::new(&self.user_dir, cluster)
     }
     /// Returns the directory that holds bare-metal clusters and the records of which node specs have been delivered.
     pub(crate) fn metal(&self) -> PathBuf {
         self.user_dir.join("metal")
     }
-    pub(crate) fn metal_layout(&self, cluster: &stead_model::ClusterName) -> Layout {
+    pub(crate) fn metal_layout(&self, cluster: &stead_core::ClusterName) -> Layout {
         Layout::new(&self.metal(), cluster)
     }
-    pub(crate) fn metal_cluster(&self, name: &stead_model::ClusterName) -> Result<Cluster, ClusterError> {
+    pub(crate) fn metal_cluster(&self, name: &stead_core::ClusterName) -> Result<Cluster, ClusterError> {
         Cluster::at(self, name, &sites::BareMetal)
     }
     /// Returns the site that has a record of the cluster. A name that exists at both sites, or at neither, is local.
-    pub fn site(&self, cluster: &stead_model::ClusterName) -> Result<&'static dyn Site, ClusterError> {
+    pub fn site(&self, cluster: &stead_core::ClusterName) -> Result<&'static dyn Site, ClusterError> {
         if Record::load(&self.layout(cluster))?.is_none()
             && Record::load(&self.metal_layout(cluster))?.is_some()
         {
@@ -99,14 +99,14 @@ impl Host {
         Ok(&sites::Local)
     }
     /// Like [`Self::site`], but also works if the record is missing or damaged.
-    fn site_of_directory(&self, cluster: &stead_model::ClusterName) -> &'static dyn Site {
+    fn site_of_directory(&self, cluster: &stead_core::ClusterName) -> &'static dyn Site {
         if !self.layout(cluster).dir().exists() && self.metal_layout(cluster).dir().exists() {
             return &sites::BareMetal;
         }
         &sites::Local
     }
     /// Returns the site that a cluster file selects, or else that of the existing cluster with its name.
-    pub fn site_for(&self, spec: &stead_model::ClusterSpec) -> &'static dyn Site {
+    pub fn site_for(&self, spec: &stead_cluster_file::ClusterSpec) -> &'static dyn Site {
         if spec.is_bare_metal() {
             return &sites::BareMetal;
         }
@@ -114,18 +114,18 @@ impl Host {
         self.site(&spec.name).unwrap_or(&sites::Local)
     }
     /// Returns the names of this user's local and bare-metal clusters, sorted.
-    pub fn all_clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {
+    pub fn all_clusters(&self) -> Result<Vec<stead_core::ClusterName>, ClusterError> {
         let mut names = [self.clusters()?, Layout::list(&self.metal())?].concat();
         names.sort();
         names.dedup();
         Ok(names)
     }
     /// Returns the layout of a local or bare-metal cluster. A cluster with a damaged record counts as local.
-    pub fn any_layout(&self, cluster: &stead_model::ClusterName) -> Layout {
+    pub fn any_layout(&self, cluster: &stead_core::ClusterName) -> Layout {
         self.site_of_directory(cluster).layout(self, cluster)
     }
     /// Returns the names of this user's clusters, sorted.
-    pub fn clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {
+    pub fn clusters(&self) -> Result<Vec<stead_core::ClusterName>, ClusterError> {
         Layout::list(&self.user_dir)
     }
 }

@@ -2,17 +2,16 @@
 
 use crate::{ClusterError, Host, apply::prepare::binaries};
 use std::{fs, io, path::Path, time::Duration};
+use stead_cluster_file::ClusterSpec;
+use stead_core::{EngineKind, Failure, FailureKind};
 use stead_image::programs::elf::{Executable, identify};
 use stead_machine::{
     backend, doctor,
     doctor::{Check, Facts, Needs, NodeBinary, Verdict},
     host::HostFacts,
 };
-use stead_model::{
-    ClusterSpec, EngineKind, Failure, FailureKind, node::NodeRevision,
-    programs::kubernetes::KubernetesVersion,
-};
 use stead_os::Program;
+use stead_spec::{node::NodeRevision, programs::kubernetes::KubernetesVersion};
 
 /// The timeout for `stead-node --version`.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);

@@ -12,9 +12,10 @@ use stead_cluster::{
     error::{FaultProblem, chain},
     state::faults::{Applied, Boot, Entry, FaultList, Seen, Stage, now_us},
 };
+use stead_core::NodeName;
 use stead_files::Lock;
-use stead_model::{NodeName, faults::Fault};
 use stead_os::poll::Poller;
+use stead_spec::faults::Fault;
 
 /// How long to wait for another process that is changing faults. Its requests to nodes have shorter timeouts.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(90);

@@ -14,11 +14,10 @@ use stead_cluster::{
     error::{FaultProblem, chain},
     state::faults::{Applied, Boot, Entry, FaultList, Seen, Stage, now_us},
 };
+use stead_cluster_file::Topology;
+use stead_core::NodeName;
 use stead_machine::supervise;
-use stead_model::{
-    NodeName, Topology,
-    faults::{Fault, Process, Timing},
-};
+use stead_spec::faults::{Fault, Process, Timing};
 
 /// The value of [`stead_cluster::Host::faults`].
 #[derive(Debug)]

@@ -6,8 +6,8 @@ use stead_cluster::{
     Layout,
     state::faults::{Entry, FaultList, Seen, Stage, now_us},
 };
-use stead_model::faults::Fault;
 use stead_network::faults::WiresState;
+use stead_spec::faults::Fault;
 
 /// A fault that is in effect or is scheduled.
 #[derive(Debug, Clone, PartialEq, Serialize)]

@@ -5,7 +5,7 @@
 
 use std::{fs, path::PathBuf};
 use stead_cluster::{ClusterError, LockedCluster, apply::machines};
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// Renames the disk directories of stopped nodes and returns the new paths. Skips unknown nodes and nodes without
 /// disks. The next `up` recreates these nodes, and `down` deletes the old disks.

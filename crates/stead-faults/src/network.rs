@@ -5,15 +5,13 @@ use stead_cluster::{
     Layout,
     state::faults::{Entry, FaultList, Stage},
 };
+use stead_cluster_file::{Topology, separation};
+use stead_core::NodeName;
 use stead_machine::{Machine, backend, stored};
-use stead_model::{
-    NodeName, Topology,
-    cluster::separation,
-    faults::{Fault, Faults, Timing, WireFaults},
-};
 use stead_network::faults::{
     Cable, Filter, Group, Partition, Peer, Schedule, TimedFault, TimedPartition, Wire,
 };
+use stead_spec::faults::{Fault, Faults, Timing, WireFaults};
 
 /// Builds a [`Schedule`] from the machines as they were last started.
 struct Builder<'a> {
@@ -243,7 +241,7 @@ pub(crate) fn import(schedule: Schedule) -> FaultList {
 mod tests {
     use super::*;
     use std::time::Duration;
-    use stead_model::format;
+    use stead_core::format;
 
     #[test]
     fn faults_of_earlier_releases_are_imported() {

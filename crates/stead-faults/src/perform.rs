@@ -13,11 +13,12 @@ use stead_cluster::{
         identities,
     },
 };
+use stead_core::NodeName;
 use stead_machine::{
     StoredMachine,
     backend::faults::{self, Brake, Setting},
 };
-use stead_model::{NodeName, agent::FaultRequest, faults::Fault};
+use stead_spec::{agent::FaultRequest, faults::Fault};
 use tokio::time::{sleep, timeout};
 
 /// Longer than the interval at which a supervisor polls its remote.

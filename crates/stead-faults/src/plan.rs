@@ -1,7 +1,8 @@
 //! Decides which faults of nodes must be injected or undone now. Has no side effects.
 
 use stead_cluster::state::faults::{Applied, Entry, FaultList, Seen, Stage};
-use stead_model::{NodeName, faults::Fault};
+use stead_core::NodeName;
+use stead_spec::faults::Fault;
 
 /// A change to a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -137,7 +138,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use stead_cluster::state::faults::Boot;
-    use stead_model::faults::Timing;
+    use stead_spec::faults::Timing;
 
     /// One node, and the faults that are really in effect on it.
     #[derive(Default)]

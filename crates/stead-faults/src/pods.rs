@@ -12,8 +12,8 @@ use stead_cluster::{
     error::FaultProblem,
     state::faults::{Entry, Seen, Stage, now_us, stopping_fault},
 };
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_spec::{
     agent::{FaultOutcome, FaultRequest, PodRule, TrafficEffect},
     faults::{Fault, PodEffect, Process},
 };

@@ -17,9 +17,10 @@ use stead_cluster::{
     state::faults::{Entry, stopping_fault, take_precedence},
     up,
 };
+use stead_core::NodeName;
 use stead_machine::supervise;
-use stead_model::{NodeName, faults::Fault};
 use stead_os::poll::Poller;
+use stead_spec::faults::Fault;
 use tokio::time::sleep;
 
 /// How long a command retries a node that is unreachable, or a lock that is taken. A node may just have booted or resumed.

@@ -3,10 +3,8 @@
 use crate::gate::Gate;
 use std::time::Duration;
 use stead_cluster::{ClusterError, Layout, access::remote, state::identities};
-use stead_model::{
-    NodeName,
-    agent::{FaultOutcome, FaultRequest},
-};
+use stead_core::NodeName;
+use stead_spec::agent::{FaultOutcome, FaultRequest};
 use tokio::time::timeout;
 
 /// How long a node that does not respond may delay the faults that start together with its own.

@@ -13,7 +13,8 @@ use stead_cluster::{
     error::FaultProblem,
     state::faults::{FaultList, Seen, Silenced, now_us, stopping_fault},
 };
-use stead_model::{NodeName, agent::FaultRequest};
+use stead_core::NodeName;
+use stead_spec::agent::FaultRequest;
 
 /// How often a node gets its silenced neighbours again. It forgets them when it reboots, which this host does not see.
 const REFRESH_US: u64 = 5_000_000;

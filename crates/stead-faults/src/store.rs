@@ -7,9 +7,10 @@ use stead_cluster::{
     error::RequestError,
     state::faults::{Entry, FaultList, now_us},
 };
+use stead_cluster_file::{ClusterSpec, Topology};
+use stead_core::KeyError;
 use stead_files::{Durability, Lock};
 use stead_machine::supervise;
-use stead_model::{ClusterSpec, KeyError, Topology};
 use stead_network::faults::{self, WiresState};
 
 /// Returns the list, which an earlier release kept in the network's schedule.

@@ -4,12 +4,10 @@ use crate::store;
 use stead_cluster::{
     Cluster, ClusterError, Layout, Record, access::remote, error::RequestError, state::faults::now_us,
 };
-use stead_model::{
-    KeyError, Topology,
-    cluster::Targets,
-    faults::{Fault, Reaction},
-};
+use stead_cluster_file::{Targets, Topology};
+use stead_core::KeyError;
 use stead_network::faults::WiresState;
+use stead_spec::faults::{Fault, Reaction};
 
 /// Why a timeline starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +67,7 @@ fn destroys_data(fault: &Fault) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::ClusterSpec;
+    use stead_cluster_file::ClusterSpec;
 
     #[test]
     fn losses_and_damage_destroy_data_also_after_a_trigger() {

@@ -12,7 +12,7 @@ use stead_cluster::{
     ClusterError, Layout,
     state::faults::{Entry, stopping_fault},
 };
-use stead_model::faults::Fault;
+use stead_spec::faults::Fault;
 use tokio::task::{spawn_blocking, yield_now};
 
 /// Steps, sorted by how they take effect.

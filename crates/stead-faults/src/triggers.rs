@@ -7,7 +7,7 @@ use stead_cluster::{
     ClusterError, Layout,
     state::faults::{Entry, FaultList, Firing, Seen, Stage, now_us, stopping_fault},
 };
-use stead_model::{
+use stead_spec::{
     agent::{FaultRequest, Fired},
     faults::{Fault, Reaction, Timing},
 };

@@ -14,12 +14,10 @@ use stead_cluster::{
     sites,
     state::faults::{Entry, FaultList, now_us, precedence},
 };
+use stead_core::ClusterName;
 use stead_files::Lock;
-use stead_model::{
-    ClusterName,
-    faults::{Fault, PREPARATION, Reaction},
-};
 use stead_os::note;
+use stead_spec::faults::{Fault, PREPARATION, Reaction};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,

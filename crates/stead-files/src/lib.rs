@@ -17,7 +17,7 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_model::{format, format::Stored};
+use stead_core::format::{self, Stored};
 use stead_os::poll::Poller;
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -219,7 +219,7 @@ fn open_lock(path: &Path) -> io::Result<File> {
 mod tests {
     use super::*;
     use std::os::unix::fs::FileExt;
-    use stead_model::format::Plain;
+    use stead_core::format::Plain;
 
     #[test]
     fn writes_are_atomic_and_private() {

@@ -5,9 +5,9 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Failure, FailureKind, format,
-    format::{NewerFormat, Stored},
+use stead_core::{
+    Failure, FailureKind,
+    format::{self, NewerFormat, Stored},
 };
 use stead_os::{PathError, mountinfo};
 
@@ -119,7 +119,7 @@ pub fn tail_lines(path: &Path, lines: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::format::Plain;
+    use stead_core::format::Plain;
 
     #[test]
     fn writes_only_when_content_changes() {

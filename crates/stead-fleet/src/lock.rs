@@ -10,12 +10,12 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::{
+    Failure, FailureKind,
+    format::{self, Format, FormatError, NewerFormat, Plain, Stored},
+};
 use stead_files::Durability;
 use stead_incus::{Client, Error, types::Config};
-use stead_model::{
-    Failure, FailureKind, format,
-    format::{Format, FormatError, NewerFormat, Plain, Stored},
-};
 use stead_os::{PathContext, PathError, poll::Poller};
 
 /// The server configuration key that holds the lock.

@@ -8,8 +8,9 @@ use crate::{
     transfer::{Cause, Received, TransferError},
 };
 use std::fmt;
-use stead_model::{Failure as _, ImageName, Recipe, oci::Reference, programs::kubernetes::Mirror};
+use stead_core::{Failure as _, ImageName};
 use stead_os::chain;
+use stead_spec::{Recipe, oci::Reference, programs::kubernetes::Mirror};
 
 /// The sources that are tried, in this order, before an image is built from its unchanged recipe.
 #[derive(Debug, Clone)]

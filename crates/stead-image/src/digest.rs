@@ -8,7 +8,7 @@ use std::{
     io::{Read, Write},
     path::Path,
 };
-use stead_model::Digest;
+use stead_core::Digest;
 
 /// A writer that hashes everything it forwards to the inner writer.
 pub struct HashWriter<W> {

@@ -10,7 +10,8 @@ use crate::{
     store::{Scratch, Store},
 };
 use serde::{Deserialize, Serialize};
-use stead_model::{Artifact, Digest};
+use stead_core::Digest;
+use stead_spec::Artifact;
 
 /// The cached result of packing a layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

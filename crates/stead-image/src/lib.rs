@@ -33,6 +33,7 @@ mod error;
 pub mod kernel;
 pub mod kubernetes;
 mod layer;
+pub mod linuxkit;
 pub mod oci;
 pub mod overlay;
 pub mod programs;
@@ -62,5 +63,5 @@ pub use stores::Stores;
 
 /// Returns the Debian name of the host's architecture.
 pub fn architecture() -> &'static str {
-    stead_model::Architecture::HOST.name()
+    stead_core::Architecture::HOST.name()
 }

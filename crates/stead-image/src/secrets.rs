@@ -6,7 +6,7 @@
 use crate::archive::tarball::{Entry, Kind};
 use memchr::{memchr, memmem};
 use std::{io, io::Read};
-use stead_model::{Recipe, recipe::Onboot};
+use stead_spec::{Recipe, recipe::Onboot};
 
 /// How an [`Identity`] is regenerated after its files have been removed from an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
-use stead_model::{Digest, ImageName};
+use stead_core::{Digest, ImageName};
 
 /// The locations of the shared store and of the user's own store. For root they are the same.
 #[derive(Debug, Clone)]

@@ -14,7 +14,7 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::Digest;
+use stead_core::Digest;
 use stead_os::{Output, Program, command::ignores_ctrl_c};
 
 /// An external program and the Debian package that provides it.

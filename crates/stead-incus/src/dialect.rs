@@ -1,6 +1,6 @@
 //! Differences between the APIs of Incus and LXD. Differences outside the API are in [`EngineFacts`].
 
-use stead_model::{EngineFacts, EngineKind};
+use stead_core::{EngineFacts, EngineKind};
 
 /// An API dialect. Incus and LXD share nearly all of their API, and this type describes the differences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -2,7 +2,7 @@
 
 use crate::{Dialect, Feature, envelope::EnvelopeError};
 use std::{io, time::Duration};
-use stead_model::Failure;
+use stead_core::Failure;
 
 /// A request failed. Error messages name the request's method and path, or the endpoint.
 #[derive(Debug, thiserror::Error)]

@@ -21,7 +21,7 @@ use crate::{
 };
 use serde::Deserialize;
 use std::{collections::BTreeSet, fmt, net::IpAddr};
-use stead_model::instance::{EVACUATE, Evacuation, PORTABLE_DEVICES, is_true, parse_bool};
+use stead_core::instance::{EVACUATE, Evacuation, PORTABLE_DEVICES, is_true, parse_bool};
 
 /// Device types that pass through host hardware.
 const HOST_DEVICES: [&str; 7] =

@@ -7,9 +7,9 @@ use crate::{Client, Dialect, Endpoint, Error, client::PingResponse, tls, types::
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::{io, path::Path, time::Duration};
+use stead_core::format::{Format, NewerFormat, Stored};
+use stead_core::{Failure, FailureKind};
 use stead_files::Durability;
-use stead_model::format::{Format, NewerFormat, Stored};
-use stead_model::{Failure, FailureKind};
 use tokio::time::{Instant, sleep};
 
 /// How long a database request may take before the members are probed. This delay and [`PROBE_TIMEOUT`] add up to less

@@ -9,7 +9,7 @@ use crate::{
     types::{Instance, Member},
 };
 use serde::{Deserialize, Serialize};
-use stead_model::format::{self, Format, Stored};
+use stead_core::format::{self, Format, Stored};
 
 /// The prefix of the member's setting. `PROJECT/NAME` follows.
 pub const KEY_PREFIX: &str = "user.stead.should-run.";

@@ -4,8 +4,8 @@
 //! is kept, and `health` reports it.
 
 use std::fmt;
+use stead_core::engine_names::MemberName;
 use stead_incus::{Client, Error, requests::instances::InstanceSource};
-use stead_model::engine_names::MemberName;
 
 /// Why deleting some data loses nothing that the user wants. That a directory or a record exists is not evidence.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Identifies instances, in the API and on a member's host.
 
+use stead_core::engine_names::InstanceId;
 use stead_incus::types::Instance;
-use stead_model::engine_names::InstanceId;
 
 pub fn id_of(instance: &Instance) -> InstanceId {
     InstanceId { project: project_of(instance).to_owned(), name: instance.name.clone() }

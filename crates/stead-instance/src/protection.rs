@@ -4,12 +4,12 @@
 
 use crate::{project_of, temporary::name_of_original, volumes::has_directories};
 use std::collections::BTreeSet;
+use stead_core::instance::{DROP_LINKS_AND_ACLS, EVACUATE, UNPROTECTED_MOVE, is_true};
 use stead_incus::{
     Client, Error,
     mobility::is_dependent,
     types::{Config, Instance, Network, Project, StoragePool},
 };
-use stead_model::instance::{DROP_LINKS_AND_ACLS, EVACUATE, UNPROTECTED_MOVE, is_true};
 
 const MAX_NAME_BYTES: usize = 63;
 /// The local drivers whose containers the engine syncs after a file request.

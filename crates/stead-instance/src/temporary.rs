@@ -2,9 +2,9 @@
 //! stops it, copies the remaining changes, and then replaces the original with the copy.
 
 use super::{id_of, power};
+use stead_core::engine_names::InstanceId;
+use stead_core::instance::IDENTITY;
 use stead_incus::{Client, Error, Scope, requests::instances::Detail, types::Instance};
-use stead_model::engine_names::InstanceId;
-use stead_model::instance::IDENTITY;
 
 /// Name prefix of a copy that is in progress.
 pub const COPY_PREFIX: &str = "stead-copy-of-";

@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::Bytes;
+use stead_core::Bytes;
 use stead_os::{
     LoopDevice, PathContext, PathError, Program, loop_device, loop_device::Options, poll::Poller,
 };

@@ -2,9 +2,10 @@
 
 use crate::{CgroupError, TeardownError, host::Tool, layers::LayerError};
 use std::{io, path::PathBuf};
-use stead_model::{Failure, FailureKind, cluster::Backend, machine::PublishArg};
+use stead_core::{Failure, FailureKind};
 use stead_network::LinkError;
 use stead_os::PathError;
+use stead_spec::{Backend, machine::PublishArg};
 use stead_supervisor::DaemonError;
 
 impl Failure for MachineError {

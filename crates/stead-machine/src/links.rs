@@ -10,7 +10,7 @@ use std::{
     io,
     os::fd::{AsFd, OwnedFd},
 };
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_network::{LinkError, faults, netlink, netlink::Links, netns};
 use stead_supervisor::sys;
 

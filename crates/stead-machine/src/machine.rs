@@ -11,15 +11,17 @@ use std::{
     os::unix::fs::{FileTypeExt, MetadataExt},
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Bytes, ClusterName, MacAddress, NodeSpec, RemoteName,
-    cluster::Backend,
-    machine::{ConsoleRate, MachineType, PublishArg, RngArg},
-    mounts::HostMount,
-    node::{Fork, RootUpper, VmBoot},
+use stead_core::{
+    Bytes, ClusterName, MacAddress, RemoteName,
     rate_limit::{Limits, Rate},
 };
 use stead_os::{PathContext, PathError, qcow2};
+use stead_spec::{
+    Backend, NodeSpec,
+    machine::{ConsoleRate, MachineType, PublishArg, RngArg},
+    mounts::HostMount,
+    node::{Fork, RootUpper, VmBoot},
+};
 use stead_supervisor::{files, files::Durability};
 
 /// The address and prefix length of a machine on its [`Link::Management`] NIC. The address is link-local, so it does
@@ -214,7 +216,7 @@ impl Machine {
         self.memory.unwrap_or(DEFAULT_MEMORY)
     }
 
-    /// Returns the lines of [`stead_model::node::LAYER_KEYS`]. The backend reports a layer that cannot be read.
+    /// Returns the lines of [`stead_spec::node::LAYER_KEYS`]. The backend reports a layer that cannot be read.
     pub(crate) fn layer_keys(&self) -> Vec<String> {
         self.layers().filter_map(|layer| crate::layers::key(layer).ok()).collect()
     }

@@ -1,7 +1,7 @@
 //! Builds the drive from which a VM reads its node spec. The drive is a plain tar archive.
 
 use std::{fs, fs::File, io, io::Write, path::Path};
-use stead_model::node::{LAYER_KEYS, VmBoot};
+use stead_spec::node::{LAYER_KEYS, VmBoot};
 
 /// The sector size in bytes. A block device's size must be a multiple of it.
 const SECTOR: usize = 512;

@@ -1,7 +1,7 @@
 //! The state that a supervisor reports for its machine.
 
 use serde::{Deserialize, Serialize};
-use stead_model::format::{Format, Stored};
+use stead_core::format::{Format, Stored};
 
 /// The lifecycle phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,13 +10,12 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::path::{Path, PathBuf};
-use stead_model::{
+use stead_core::{
     Bytes, ClusterName, MacAddress, NodeName,
-    cluster::Backend,
     format::{Format, Stored},
-    mounts::HostMount,
 };
 use stead_os::{PathContext, chain, note};
+use stead_spec::{Backend, mounts::HostMount};
 use stead_supervisor::files;
 
 /// A format of `machine.json`.
@@ -212,7 +211,7 @@ pub struct MachineNic {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use stead_model::format;
+    use stead_core::format;
 
     /// Returns an emulated machine with two layers, a disk and a NIC.
     fn spec() -> NodeMachine {

@@ -19,7 +19,7 @@ use std::{
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 use tokio::net::UdpSocket;
 
 /// The DHCP server port, which receives the firmware's broadcasts.

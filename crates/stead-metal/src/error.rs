@@ -2,8 +2,8 @@
 
 use std::{io, net::SocketAddr, path::PathBuf};
 use stead_agent::{pki::PkiError, tls::TlsError};
+use stead_core::{Failure, FailureKind, MacAddress, SpecError, names::NameError};
 use stead_image::ImageError;
-use stead_model::{Failure, FailureKind, MacAddress, SpecError, names::NameError};
 
 /// An error that prevents the netboot server from running.
 #[derive(Debug, thiserror::Error)]

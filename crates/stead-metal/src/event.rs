@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use std::{fmt, net::IpAddr, sync::Arc};
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 
 /// A callback that receives every event.
 pub type EventSink = Arc<dyn Fn(Event) + Send + Sync>;

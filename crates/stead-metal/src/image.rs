@@ -4,7 +4,7 @@ use crate::ServeError;
 use bytes::Bytes;
 use std::{fs::File, sync::Arc};
 use stead_image::boot_media::{BootImage, pxe, pxe::Chunk};
-use stead_model::metal::Ticket;
+use stead_spec::metal::Ticket;
 
 /// A piece of a response body that is shared by all machines.
 #[derive(Debug, Clone)]

@@ -18,14 +18,14 @@ use std::{
     path::{Path, PathBuf},
     time::Instant,
 };
-use stead_files::Durability;
-use stead_image::boot_media::{join_arguments, spec_arguments};
-use stead_model::{
+use stead_core::{
     Digest, MacAddress,
     format::{Format, Stored},
-    metal::{Claim, Ticket, check, cmdline::InstallState},
     text::MAX_TEXT_BYTES,
 };
+use stead_files::Durability;
+use stead_image::boot_media::{join_arguments, spec_arguments};
+use stead_spec::metal::{Claim, Ticket, check, cmdline::InstallState};
 
 /// A machine and the node it boots as.
 #[derive(Clone, PartialEq, Eq)]

@@ -23,12 +23,10 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 use stead_agent::{pki::ClusterCa, tls};
+use stead_core::{ClusterName, MacAddress, NodeName};
 use stead_http::server::{Limits, accept_loop, serve_connection};
 use stead_image::boot_media::{initrd_part, join_arguments, pxe};
-use stead_model::{
-    ClusterName, MacAddress, NodeName,
-    metal::{Claim, Ticket, cmdline},
-};
+use stead_spec::metal::{Claim, Ticket, cmdline};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -379,7 +377,7 @@ impl Shared {
         (self.emit)(Event::Loading { mac, node });
         Some(initrd_part(vec![(
             Ticket::FILE.to_owned(),
-            stead_model::format::encode(&ticket).ok()?.to_string().into_bytes(),
+            stead_core::format::encode(&ticket).ok()?.to_string().into_bytes(),
         )]))
     }
 

@@ -14,7 +14,7 @@ pub use switch::SwitchUplink;
 use crate::{LinkError, netlink, netlink::Links, passt, relay, tap};
 use ipnet::Ipv4Net;
 use std::{collections::BTreeSet, fs, io, net::IpAddr};
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 use stead_os::{CommandError, PathError, Program};
 
 /// The machine's egress tap. It uses the same addresses as passt's network.

@@ -27,7 +27,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     os::fd::{AsRawFd, BorrowedFd},
 };
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 use stead_supervisor::sys;
 
 /// The all-zeros MAC address, which marks a VXLAN device's default (flood) destinations.

@@ -20,8 +20,8 @@ use std::{
     process::{Command, Stdio},
     time::Duration,
 };
-use stead_model::machine::PublishArg;
 use stead_os::{PathContext, PathError, Program, chain, note, poll::Poller};
+use stead_spec::machine::PublishArg;
 use stead_supervisor::child::SupervisedChild;
 use stead_switch::frame::length_prefix;
 use tokio::task::JoinHandle;

@@ -21,7 +21,7 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::format::{Format, Stored};
+use stead_core::format::{Format, Stored};
 use stead_os::{poll::Poller, user_namespace::RootMapping};
 use stead_supervisor::{
     files,

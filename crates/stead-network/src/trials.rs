@@ -7,7 +7,7 @@ use crate::{
 };
 use rustix::thread::UnshareFlags;
 use std::{fs::File, io, os::fd::AsFd, time::Duration};
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 use stead_supervisor::sys;
 
 /// The start of the reason if `nft` has not got as far as asking the kernel.

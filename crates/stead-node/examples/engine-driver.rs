@@ -6,11 +6,7 @@
 
 use serde_json::{Value, json};
 use std::sync::Arc;
-use stead_model::{
-    NodeName, NodeSpec,
-    agent::{JoinRequest, JoinTokenRequest, RemoveMemberRequest, Token},
-    node::EngineSpec,
-};
+use stead_core::NodeName;
 use stead_node::{
     engine,
     engine::Engine,
@@ -19,6 +15,11 @@ use stead_node::{
     sys::{cgroups::Tree, reaper::Reaper},
 };
 use stead_os::chain;
+use stead_spec::{
+    NodeSpec,
+    agent::{JoinRequest, JoinTokenRequest, RemoveMemberRequest, Token},
+    node::EngineSpec,
+};
 use tokio::sync::mpsc;
 
 type Failure = Box<dyn std::error::Error>;

@@ -18,7 +18,7 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::{
+use stead_spec::{
     NodeSpec,
     metal::SlotStatus,
     node::{NamespaceBoot, NodeRevision},

@@ -14,7 +14,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
-use stead_model::{
+use stead_spec::{
     agent::{DamagedDisk, DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent},
     node::{NodeSpec, SharedRoute},
 };

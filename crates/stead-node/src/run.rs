@@ -35,13 +35,14 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::vsock::{Service, UNAVAILABLE};
-use stead_model::{
-    EngineFacts, EngineKind, NodeSpec,
+use stead_core::{EngineFacts, EngineKind};
+use stead_os::{PathError, mountinfo};
+use stead_spec::{
+    NodeSpec,
     agent::{DamagedDisk, DiskDamage, DiskOutcome, DiskStatus, EventKind, NodePhase},
     node::{DATA_LABEL, RootUpper, SYSTEM_SPEC_PATH},
     recipe::{DiskRule, Filesystem, SystemSpec},
 };
-use stead_os::{PathError, mountinfo};
 use tokio::sync::oneshot;
 
 const LOG_DIR: &str = "/var/log/stead";
@@ -278,7 +279,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
 /// Returns the image's system spec, merged with the node spec's additions.
 fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, BootError> {
     let image = match fs::read_to_string(SYSTEM_SPEC_PATH) {
-        Ok(text) => stead_model::text::from_json::<SystemSpec>(SYSTEM_SPEC_PATH, &text)?,
+        Ok(text) => stead_core::text::from_json::<SystemSpec>(SYSTEM_SPEC_PATH, &text)?,
         Err(e) if e.kind() == io::ErrorKind::NotFound => SystemSpec::default(),
         Err(e) => return Err(PathError::new("read", Path::new(SYSTEM_SPEC_PATH))(e).into()),
     };
@@ -291,7 +292,7 @@ fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, BootError> {
     for service in &mut merged.services {
         service.add_node_variables(&spec.name, address.map(|address| address.addr()));
     }
-    merged.check().map_err(|stead_model::KeyError { key, reason }| BootError::SystemSpec { key, reason })?;
+    merged.check().map_err(|stead_core::KeyError { key, reason }| BootError::SystemSpec { key, reason })?;
     Ok(merged)
 }
 

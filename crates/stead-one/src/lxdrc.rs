@@ -7,7 +7,7 @@
 use crate::{disks::Mappers, policy::Allowed};
 use serde_json::{Map, Value};
 use std::path::{Path, PathBuf};
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 
 const MAX_BYTES: usize = 1 << 20;
 /// The default console command, matching OpenNebula's own lxdrc.

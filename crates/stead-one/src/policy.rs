@@ -13,8 +13,8 @@ use crate::{
     },
 };
 use std::{collections::BTreeSet, fmt};
+use stead_core::instance::{EVACUATE, is_true};
 use stead_incus::types::Config;
-use stead_model::instance::{EVACUATE, is_true};
 
 /// The settings that RAW may always set. The driver overrides the last three.
 ///

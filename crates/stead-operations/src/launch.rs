@@ -10,8 +10,8 @@ use stead_cluster::{
     },
     error::RequestError,
 };
+use stead_core::{ClusterName, Failure, FailureKind, ImageName};
 use stead_incus::{Client, Error, requests::instances::NewInstance};
-use stead_model::{ClusterName, Failure, FailureKind, ImageName};
 use stead_os::command::output_tail;
 use tokio::time::{Instant, sleep};
 

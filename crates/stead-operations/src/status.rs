@@ -17,16 +17,17 @@ use stead_cluster::{
     plan::{health::serde_name, observed::ObservedNode, state_disk},
     state::identities,
 };
+use stead_cluster_file::{Kubernetes, ResolvedNode};
+use stead_core::{ClusterName, EngineKind, NodeName};
 use stead_faults::ListedFault;
 use stead_machine::node::health;
-use stead_model::{
-    ClusterName, EngineKind, NodeName,
+use stead_network::HostNetworkSpec;
+use stead_spec::{
+    BackendChoice,
     agent::{
         ContainerFeatures, EngineState, InstanceStatus, NodePhase, NodeStatus, ServiceState, ServiceStatus,
     },
-    cluster::{BackendChoice, Kubernetes, ResolvedNode},
 };
-use stead_network::HostNetworkSpec;
 
 /// Timeout for listing instances. Without quorum, the engine never responds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -336,7 +337,7 @@ impl NodeInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::agent::{EngineStatus, FeatureStatus};
+    use stead_spec::agent::{EngineStatus, FeatureStatus};
 
     #[test]
     fn only_missing_container_features_cause_warnings() {

@@ -8,7 +8,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt};
-pub use stead_model::instance::{GROUP, GROUP_DOMAINS, GROUP_MODE, GROUP_STRENGTH, PIN, ROLES};
+pub use stead_core::instance::{GROUP, GROUP_DOMAINS, GROUP_MODE, GROUP_STRENGTH, PIN, ROLES};
 
 /// The maximum length of a group name, in bytes.
 const MAX_GROUP_BYTES: usize = 63;
@@ -86,8 +86,8 @@ impl InstanceSettings {
         }
         if let Some(value) = get(PIN) {
             // Treat an invalid value as pinned. The user probably meant to pin the instance, and not moving it is safe.
-            parsed.pinned = stead_model::instance::protects(Some(value));
-            if stead_model::instance::parse_bool(value).is_none() {
+            parsed.pinned = stead_core::instance::protects(Some(value));
+            if stead_core::instance::parse_bool(value).is_none() {
                 bad(PIN, value);
             }
         }

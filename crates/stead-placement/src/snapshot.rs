@@ -8,9 +8,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
-pub use stead_model::engine_names::{InstanceId, MemberName, PoolName};
-pub use stead_model::instance::Evacuation;
-use stead_model::{Failure, FailureKind, SpecError, text};
+pub use stead_core::engine_names::{InstanceId, MemberName, PoolName};
+pub use stead_core::instance::Evacuation;
+use stead_core::{Failure, FailureKind, SpecError, text};
 
 /// The maximum for any memory, disk or CPU amount; 2^40 MiB is one exbibyte. With this limit, a sum over the whole
 /// cluster fits easily in 128 bits, even when it is scaled to parts per million.

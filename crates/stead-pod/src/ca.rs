@@ -4,8 +4,8 @@
 use crate::error::PodError;
 use std::{fs, path::Path};
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
+use stead_core::ClusterName;
 use stead_files::{Durability, Lock};
-use stead_model::ClusterName;
 use stead_os::PathContext;
 
 /// File names in the CA directory. They match the keys of a `kubernetes.io/tls` Secret.

@@ -1,5 +1,6 @@
 //! Discovers peers by resolving DNS names, such as the name of a headless Service.
 
+use crate::file::LAN_PORT;
 use crate::log::Log;
 use hickory_resolver::{TokioResolver, net::NetError};
 use std::{
@@ -7,7 +8,6 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
     time::Duration,
 };
-use stead_model::pod::LAN_PORT;
 use tokio::{sync::watch, time::sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,7 +5,7 @@ use ipnet::Ipv4Net;
 use kube::config::InClusterError;
 use std::path::PathBuf;
 use stead_agent::{ClientError, pki::PkiError};
-use stead_model::{
+use stead_core::{
     Bytes, EngineKind, Failure, FailureKind, ImageName, NodeName, format::NewerFormat, names::NameError,
 };
 use stead_network::kernel_net::KernelNetError;

@@ -4,8 +4,8 @@ use crate::memory;
 use rustix::{io::Errno, thread::UnshareFlags};
 use serde::Serialize;
 use std::{fs, os::unix::fs::MetadataExt, path::Path, thread};
+use stead_core::Bytes;
 use stead_machine::{backend, host::HostFacts};
-use stead_model::Bytes;
 use stead_network::kernel_net;
 
 /// Bits of `CapEff` (linux/capability.h).

@@ -23,7 +23,7 @@ use stead_http::{
     limiter::HandshakeLimiter,
     server::{Limits, accept_loop, serve_connection},
 };
-use stead_model::agent::{EngineState, EngineStatus};
+use stead_spec::agent::{EngineState, EngineStatus};
 use tokio::{
     net::TcpListener,
     sync::watch,
@@ -247,7 +247,7 @@ fn respond<B>(request: &Request<B>, health: &NodeHealth) -> Response<Full<Bytes>
 mod tests {
     use super::*;
     use Probe::{Alive, Quorum, Ready, Started};
-    use stead_model::EngineKind;
+    use stead_core::EngineKind;
 
     fn engine(state: EngineState) -> EngineStatus {
         let json = serde_json::json!({ "kind": EngineKind::Incus, "state": state });

@@ -13,7 +13,8 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, ClientError};
-use stead_model::{NodeName, agent::InstanceStatus, node::AGENT_PORT};
+use stead_core::NodeName;
+use stead_spec::{agent::InstanceStatus, node::AGENT_PORT};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},

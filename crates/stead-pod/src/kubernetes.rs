@@ -3,6 +3,7 @@
 //! Membership is recorded in a ConfigMap with one key per member. The engine has its own member list, but the first pod
 //! cannot read that list if it has lost its disk while all other pods are down.
 
+use crate::file::LAN_PORT;
 use crate::{error::PodError, log::Log};
 use futures_util::StreamExt as _;
 use k8s_openapi::api::{
@@ -28,7 +29,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::pki::ClusterCa;
-use stead_model::{NodeName, format::NewerFormat, pod::LAN_PORT};
+use stead_core::{NodeName, format::NewerFormat};
 use tokio::sync::watch;
 
 /// Kubernetes rejects events with a longer note.

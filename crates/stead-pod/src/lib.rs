@@ -8,6 +8,7 @@ pub mod ca;
 mod discovery;
 mod error;
 mod facts;
+pub mod file;
 pub mod health;
 pub mod init;
 mod instance_dns;

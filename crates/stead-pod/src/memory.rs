@@ -8,7 +8,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_model::Bytes;
+use stead_core::Bytes;
 
 /// Headroom below the limit for the VMM's code and for pages under writeback.
 const RESERVE: Bytes = Bytes::mib(64);

@@ -2,6 +2,7 @@
 //!
 //! This module runs the loops and reports events. [`crate::volume`] and [`crate::memory`] compute the sizes.
 
+use crate::file::PodMode;
 use crate::{
     error::PodError, health::NodeHealth, kubernetes::Kubernetes, log::Log, memory, memory::Usage, plan::Plan,
     volume, volume::DiskWatcher,
@@ -12,9 +13,10 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::Bytes;
 use stead_machine::supervise;
-use stead_model::{Bytes, machine::DiskArg, pod::PodMode};
 use stead_os::{PathContext, chain, loop_device};
+use stead_spec::machine::DiskArg;
 use stead_standalone::{Adjustment, Detached, Phase, StandaloneError};
 use tokio::{
     sync::watch,

@@ -1,5 +1,6 @@
 //! Plans a pod's mode, memory and addresses from its pod file, ordinal and privileges. This module does no I/O.
 
+use crate::file::{self, PodFile, PodMode, Vmm};
 use crate::{error::PodError, facts::Facts, instance_dns, preflight, preflight::backend_for};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::Serialize;
@@ -11,16 +12,14 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
 };
-use stead_model::{
-    Bytes, ClusterName, EngineFacts, ImageName, KeyError, MachineFile, Memory, NodeName, PodFile,
-    cluster::BackendChoice,
+use stead_core::{Bytes, ClusterName, EngineFacts, ImageName, KeyError, Memory, NodeName};
+use stead_network::{kernel_net, passt};
+use stead_spec::{
+    BackendChoice, MachineFile,
     machine::{Cpus, DiskArg, NicArg, NicKind, PublishArg},
     node::{AGENT_PORT, ENGINE_PORT, EngineRole, EngineSpec},
-    pod,
-    pod::{PodMode, Vmm},
     recipe::{Onboot, Restart, Scalar, Service, SystemSpec},
 };
-use stead_network::{kernel_net, passt};
 
 /// The serial numbers that the image expects its two disks to have.
 pub const SERIALS: [&str; 2] = ["data", "storage"];
@@ -105,7 +104,7 @@ impl fmt::Display for RejectedMode {
 pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, PodError> {
     file.check_backend().map_err(|KeyError { key, reason }| PodError::BackendConflict { key, reason })?;
     let name = NodeName::new(&facts.hostname).map_err(PodError::InvalidHostName)?;
-    let replica = match (pod::replica(&facts.hostname), &file.peers) {
+    let replica = match (file::replica(&facts.hostname), &file.peers) {
         // A pod without peers is always pod 0.
         (_, None) => 0,
         (Some(number), Some(_)) => number,
@@ -340,7 +339,7 @@ mod tests {
     fn with_peers(lan: &str) -> PodFile {
         PodFile {
             lan: lan.parse().unwrap(),
-            peers: Some(pod::Peers::Name("all".to_owned())),
+            peers: Some(file::Peers::Name("all".to_owned())),
             ..PodFile::default()
         }
     }

@@ -5,11 +5,9 @@
 //! and containerd/containerd#11078.
 
 use crate::facts::{Access, Facts};
+use crate::file::{PodMode, Vmm};
 use stead_machine::backend;
-use stead_model::{
-    cluster::Backend,
-    pod::{PodMode, Vmm},
-};
+use stead_spec::Backend;
 
 /// A hint that explains how to make the pod's user the owner of the pod's devices.
 pub(crate) const DEVICE_OWNERSHIP_HINT: &str =

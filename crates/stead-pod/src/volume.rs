@@ -1,6 +1,7 @@
 //! Turns a pod's volumes into disks for the node. A disk is either a block device or a disk image in a directory. Disks
 //! grow when their volumes are expanded.
 
+use crate::file::Volume;
 use crate::{error::PodError, facts::Access, preflight::DEVICE_OWNERSHIP_HINT};
 use ipnet::Ipv4Net;
 use rustix::fs::statvfs;
@@ -13,13 +14,12 @@ use std::{
     os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_files::Durability;
-use stead_machine::disks::filesystem_id;
-use stead_model::{
+use stead_core::{
     Bytes, NodeName,
     format::{Format, Stored},
-    pod::Volume,
 };
+use stead_files::Durability;
+use stead_machine::disks::filesystem_id;
 use stead_os::PathContext;
 
 /// The file on the data volume that records that the node has been a member.

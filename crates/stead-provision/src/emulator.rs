@@ -5,8 +5,8 @@
 
 use crate::{inventory::host_name, link::CONNECTION_FILE};
 use std::{io, path::Path};
+use stead_core::ClusterName;
 use stead_incus::Dialect;
-use stead_model::ClusterName;
 use tokio::{
     io::{AsyncWriteExt, copy, stdin, stdout},
     net::TcpStream,

@@ -2,7 +2,7 @@
 
 use crate::instance::ProvisionError;
 use std::{io, path::PathBuf};
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 
 pub(crate) type Result<T, E = StepError> = std::result::Result<T, E>;
 

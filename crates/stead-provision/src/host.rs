@@ -17,9 +17,9 @@ use std::{
     process::Stdio,
     time::Duration,
 };
+use stead_core::format::Stored;
 use stead_files::Durability;
 use stead_fleet::shell::quote;
-use stead_model::format::Stored;
 use stead_os::{command, poll::Poller};
 use stead_placement::snapshot::InstanceId;
 use tokio::process::Command;

@@ -15,6 +15,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::{Failure, FailureKind};
 use stead_files::Lock;
 use stead_fleet::{
     RequestError,
@@ -45,7 +46,6 @@ use stead_incus::{
     },
     types::Instance,
 };
-use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError, poll::Poller};
 use stead_placement::{
     Policy,

@@ -3,8 +3,8 @@
 use crate::instance::{Step, Task};
 use crate::{error::Result, host::AnsibleHost};
 use std::path::Path;
+use stead_core::instance::GROUP;
 use stead_incus::ExecChunk;
-use stead_model::instance::GROUP;
 
 /// The user's inputs for the SSH and Ansible steps.
 #[derive(Debug, Clone, Copy)]

@@ -1,7 +1,7 @@
 //! The errors that end `stead test` without a verdict.
 
 use std::{io, path::PathBuf};
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {

@@ -7,10 +7,9 @@ use crate::{
 };
 use serde_json::{Value, json};
 use stead_cluster::up::UpRequest;
-use stead_model::{
-    ClusterSpec, KeyError, NodeName,
-    faults::{Call, CrashPoint, Previous},
-};
+use stead_cluster_file::ClusterSpec;
+use stead_core::{KeyError, NodeName};
+use stead_spec::faults::{Call, CrashPoint, Previous};
 
 const CLUSTER: &str =
     "{name: c, image: base, engine: none, nodes: {node: 3, tester: 1}, machine: {backend: namespace}}";

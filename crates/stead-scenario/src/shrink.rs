@@ -1,7 +1,8 @@
 //! Removes and shortens faults while a failure recurs.
 
 use crate::{experiment::end_us, schedule::Schedule};
-use stead_model::{cluster::FaultRule, faults::Time};
+use stead_cluster_file::FaultRule;
+use stead_spec::faults::Time;
 
 /// How many of the faults near the failure are tried alone, before the schedule is searched.
 const MAX_SUSPECTS: usize = 3;

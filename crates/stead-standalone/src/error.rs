@@ -3,6 +3,7 @@
 use ipnet::Ipv4Net;
 use std::{error::Error, io, path::PathBuf};
 use stead_agent::{ClientError, pki::PkiError};
+use stead_core::{Bytes, Failure, FailureKind, ImageName, MacAddress, NodeName, names::NameError};
 use stead_files::state::StateError;
 use stead_image::ImageError;
 use stead_machine::{
@@ -13,10 +14,8 @@ use stead_machine::{
         wait::{NotReady, WaitError},
     },
 };
-use stead_model::{
-    Bytes, Failure, FailureKind, ImageName, MacAddress, NodeName, cluster::Backend, names::NameError,
-};
 use stead_os::{CommandError, PathError, chain};
+use stead_spec::Backend;
 
 pub(crate) type Result<T, E = StandaloneError> = std::result::Result<T, E>;
 

@@ -6,11 +6,14 @@ use crate::error::StandaloneError;
 use serde::Deserialize;
 use serde_json::Value;
 use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf};
-use stead_model::{
-    Bytes, MacAddress, MachineFile, Memory, SpecError,
-    machine::{Cpus, DiskArg, NicArg, NicKind, RngArg},
+use stead_core::{
+    Bytes, MacAddress, Memory, SpecError,
     rate_limit::{Limits, Rate},
     text,
+};
+use stead_spec::{
+    MachineFile,
+    machine::{Cpus, DiskArg, NicArg, NicKind, RngArg},
 };
 
 /// The result of a conversion.

@@ -2,9 +2,9 @@
 
 use crate::error::Result;
 use std::path::PathBuf;
+use stead_core::Digest;
 use stead_files::state;
 use stead_image::{Store, Stores};
-use stead_model::Digest;
 
 /// Where standalone machines keep their files. The caller supplies the parts that they share with clusters.
 #[derive(Debug, Clone)]

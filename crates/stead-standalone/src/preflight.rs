@@ -3,8 +3,8 @@
 use crate::error::{Result, StandaloneError};
 use std::{os::unix::fs::FileTypeExt, path::Path};
 use stead_machine::backend;
-use stead_model::{MachineFile, cluster::BackendChoice, machine::PublishArg};
 use stead_network::passt;
+use stead_spec::{BackendChoice, MachineFile, machine::PublishArg};
 
 /// Fails if a disk, kernel or initrd is a named pipe, because opening it would block.
 pub fn check_no_pipes(file: &MachineFile, base: &Path) -> Result<()> {

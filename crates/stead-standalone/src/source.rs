@@ -11,10 +11,11 @@ use std::{
     os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
 };
+use stead_core::{Digest, ImageName};
 use stead_files::state;
 use stead_image::{BuildRequest, Progress, architecture, oci};
-pub use stead_model::program::Program;
-use stead_model::{Digest, ImageName, MachineFile, recipe::OciBase};
+pub use stead_spec::program::Program;
+use stead_spec::{MachineFile, recipe::OciBase};
 
 /// The image that supplies the kernel, if the store has it.
 const DEFAULT_KERNEL_IMAGE: &str = "base";
@@ -81,7 +82,7 @@ impl BootSource {
 
 /// Checks that the keys of a machine file are consistent with each other.
 pub(crate) fn check_file(file: &MachineFile) -> Result<()> {
-    file.check().map_err(|stead_model::KeyError { key, reason }| StandaloneError::InvalidKey { key, reason })
+    file.check().map_err(|stead_core::KeyError { key, reason }| StandaloneError::InvalidKey { key, reason })
 }
 
 /// Parses `PATH` or `PATH:REFERENCE`. Returns `None` if the path is not a container image.

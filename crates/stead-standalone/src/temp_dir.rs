@@ -2,8 +2,9 @@
 
 use crate::error::Result;
 use std::path::Path;
+use stead_core::NodeName;
 use stead_files::state::StateError;
-use stead_model::{MachineFile, NodeName};
+use stead_spec::MachineFile;
 
 /// The state directory of a foreground machine. It is deleted on drop.
 #[derive(Debug)]

@@ -13,8 +13,8 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::format::Stored;
 pub use stead_files::{Durability, Lock, private_dir, write, write_json};
-use stead_model::format::Stored;
 use stead_os::poll::poll_until;
 
 /// How long a supervisor tries to take its lock. Retrying is needed because a process that merely tests the lock holds

@@ -27,7 +27,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::Failure;
+use stead_core::Failure;
 
 pub use crate::{
     error::Refusal,

@@ -3,7 +3,7 @@
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io, path::PathBuf};
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 use stead_os::PathError;
 
 /// An error from starting, running or controlling a switch.

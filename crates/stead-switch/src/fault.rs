@@ -3,7 +3,7 @@
 //! [`Link::schedule`] decides when each frame arrives. The caller holds the frames and supplies the time. The fault
 //! settings are defined in `stead-model`.
 
-pub use stead_model::faults::{Change, FaultError, Faults, parse_percent, parse_rate, parse_time};
+pub use stead_spec::faults::{Change, FaultError, Faults, parse_percent, parse_rate, parse_time};
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl Random {
     }
 
     pub fn next_u64(&mut self) -> u64 {
-        stead_model::split_mix_64(&mut self.0)
+        stead_core::split_mix_64(&mut self.0)
     }
 
     /// Returns true with a probability of `percent` percent.

@@ -1,7 +1,7 @@
 //! Splits a byte stream into Ethernet frames and parses their headers. In the stream, each frame is preceded by its
 //! length as a 4-byte big-endian number.
 
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 
 /// Matches QEMU's `NET_BUFSIZE`: an MTU of 65535 plus all headers and tags.
 pub const MAX_FRAME_BYTES: usize = 4096 + 65536;

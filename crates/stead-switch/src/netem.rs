@@ -23,7 +23,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_model::faults::WireFaults;
+use stead_spec::faults::WireFaults;
 
 /// The maximum number of frames read from one tap before switching to the other.
 const BATCH_SIZE: usize = 64;
@@ -162,7 +162,7 @@ fn change(switch: &mut Switch, faults: WireFaults, now: Duration) {
 mod tests {
     use super::*;
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
-    use stead_model::faults::Faults;
+    use stead_spec::faults::Faults;
 
     /// Returns a socket pair that preserves frame boundaries, as a substitute for a tap.
     fn pair() -> (File, OwnedFd) {

@@ -3,7 +3,7 @@
 use crate::frame::{Header, is_multicast};
 use serde::{Deserialize, Serialize};
 use std::{collections::HashMap, time::Duration};
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 
 /// Entries expire after this long without traffic, as in a Linux bridge.
 pub const AGEING: Duration = Duration::from_secs(300);

@@ -8,10 +8,7 @@ use std::{
     env, fs,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    format,
-    format::{FormatError, Stored, VERSION_KEY},
-};
+use stead_core::format::{self, FormatError, Stored, VERSION_KEY};
 
 /// Returns the root of this checkout.
 pub fn checkout() -> PathBuf {

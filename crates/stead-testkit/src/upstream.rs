@@ -68,7 +68,7 @@ impl Upstream {
         let mut publish = Command::new("bash");
         publish.args(["-euc", PUBLISH]).current_dir(&upstream.dir);
         publish.env("STEAD", stead).env("REGISTRY", address.to_string());
-        succeed(publish.env("ARCH", stead_model::Architecture::HOST.name()));
+        succeed(publish.env("ARCH", stead_core::Architecture::HOST.name()));
         upstream
     }
 

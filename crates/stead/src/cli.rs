@@ -63,7 +63,7 @@ pub const fn entry<T: Run + Args>(variant: &'static str) -> Entry {
     }
 }
 
-/// The exit code of a command that ran to completion. Errors use [`stead_model::FailureKind::exit_code`] instead.
+/// The exit code of a command that ran to completion. Errors use [`stead_core::FailureKind::exit_code`] instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exit(pub u8);
 

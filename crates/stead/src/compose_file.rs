@@ -7,11 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_cluster::state::origin::Origin;
-use stead_model::{
-    compose::{PathKind, Project, Surroundings, is_compose_file},
-    parameters::Parameters,
-    text::MAX_TEXT_BYTES,
-};
+use stead_compose::{PathKind, Project, Surroundings, is_compose_file};
+use stead_core::{parameters::Parameters, text::MAX_TEXT_BYTES};
 
 /// A compose file whose images have not been looked at.
 pub struct ComposeFile<'a> {

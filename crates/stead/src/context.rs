@@ -6,8 +6,8 @@ use std::{
     io::IsTerminal,
     path::{Path, PathBuf},
 };
+use stead_core::Home;
 use stead_image::transfer::Access;
-use stead_model::Home;
 
 /// The process environment that a command runs in.
 #[derive(Debug, Clone)]

@@ -1,10 +1,10 @@
 //! The error type of commands, and its text and JSON output.
 //!
-//! Each underlying error classifies itself and supplies its own hint through [`stead_model::Failure`].
+//! Each underlying error classifies itself and supplies its own hint through [`stead_core::Failure`].
 
 use serde::Serialize;
 use std::fmt::Display;
-use stead_model::{Failure, FailureKind, text::excerpt};
+use stead_core::{Failure, FailureKind, text::excerpt};
 
 /// Size limit for bad-input messages and their hints, which may quote the input.
 pub const MAX_INPUT_MESSAGE_BYTES: usize = 2000;
@@ -210,6 +210,7 @@ mod tests {
         ClusterError,
         error::{NotUp, RequestError},
     };
+    use stead_core::{ClusterName, ImageName, NodeName, RemoteName};
     use stead_fleet::{
         channel::ChannelError, observe::FactsError, plan::PlanError, plan::new_instances::NewInstanceError,
         rebalance::journal::JournalError, remote::RemoteError, scriptlet::ScriptletError,
@@ -217,7 +218,7 @@ mod tests {
     };
     use stead_image::ImageError;
     use stead_incus::Error as EngineError;
-    use stead_model::{ClusterName, ImageName, NodeName, RemoteName, agent::ErrorBody};
+    use stead_spec::agent::ErrorBody;
 
     fn cluster() -> ClusterName {
         "demo".parse().unwrap()
@@ -266,7 +267,7 @@ mod tests {
         let errors: Vec<Error> = vec![
             // Bad input.
             "No".parse::<ClusterName>().unwrap_err().into(),
-            stead_model::ClusterSpec::from_yaml("c.yaml", "name: demo\nnods: 1\n").unwrap_err().into(),
+            stead_cluster_file::ClusterSpec::from_yaml("c.yaml", "name: demo\nnods: 1\n").unwrap_err().into(),
             Err::<(), _>(no_entry()).input_context("cannot read c.yaml").unwrap_err(),
             ClusterError::NoCluster(cluster()).into(),
             ClusterError::NoNode { cluster: cluster(), node: "x".into(), have: vec!["node1".into()] }.into(),

@@ -9,7 +9,7 @@ use crate::{
 use clap::{ArgMatches, CommandFactory};
 use std::ffi::OsString;
 use stead_cluster::{Host, Record};
-use stead_model::ClusterSpec;
+use stead_cluster_file::ClusterSpec;
 use stead_testkit::random::Random;
 
 /// The only cluster. Its nodes are node1 and node2.

@@ -1,7 +1,7 @@
 //! Fault injection options, shared by `net fault` and `switch fault`.
 
 use clap::Args;
-use stead_model::faults::{Change, parse_percent, parse_rate, parse_time};
+use stead_spec::faults::{Change, parse_percent, parse_rate, parse_time};
 
 /// Changes to a link's faults. Faults that are not mentioned stay unchanged.
 #[derive(Debug, Args)]

@@ -9,8 +9,9 @@ use crate::{
 };
 use serde::de::DeserializeOwned;
 use std::{fmt::Display, path::Path};
+use stead_cluster_file::{ClusterSpec, metal};
+use stead_core::{SpecError, parameters::Parameters, text::MAX_TEXT_BYTES};
 use stead_files::input;
-use stead_model::{ClusterSpec, SpecError, metal, parameters::Parameters, text::MAX_TEXT_BYTES};
 
 /// Size limit for fleet snapshots, bootstrap scripts and supervisor specs.
 pub const MAX_LARGE_BYTES: u64 = 128 << 20;
@@ -56,7 +57,7 @@ pub fn cluster_file_with(
     let mut spec = ClusterSpec::with_parameters(name, text, parameters)?;
     let file = app.context.absolute(Path::new(name));
     if let Some(home) = app.context.tilde(file.parent().unwrap_or(&file)) {
-        home.cluster(&mut spec);
+        spec.expand_home(home);
     }
     spec.warnings().iter().for_each(|text| app.output.print_err(format_args!("warning: {name}: {text}")));
     Ok(spec)
@@ -65,7 +66,7 @@ pub fn cluster_file_with(
 /// Checks a parsed cluster file for bare metal, and warns about keys that have no effect there. Returns the keys that
 /// the machines cannot work with.
 pub fn check_bare_metal(app: &App, name: &str, text: &str, spec: &ClusterSpec) -> Result<Vec<SpecError>> {
-    let metal::check::Problems { unsupported, ignored } = metal::check::cluster(name, text, spec)?;
+    let metal::Problems { unsupported, ignored } = metal::check(name, text, spec)?;
     ignored.iter().for_each(|key| app.output.print_err(format_args!("warning: {key}")));
     Ok(unsupported)
 }

@@ -2,12 +2,12 @@
 
 use crate::{cli::App, error::Result};
 use clap::Args;
+use stead_core::ClusterName;
 use stead_fleet::{
     image_sync,
     shell::{Shell, quote},
 };
 use stead_incus::Client;
-use stead_model::ClusterName;
 use stead_operations::fleet::ShellOptions;
 
 /// Shell access to the members.

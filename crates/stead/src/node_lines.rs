@@ -1,6 +1,6 @@
 //! Prefixes each line of a node's output with the node's name, for commands that read from several nodes.
 
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// One node's stream. The default has no prefix, and passes all bytes through at once.
 #[derive(Debug, Clone, Default)]

@@ -11,7 +11,7 @@ use std::{
     io::Write,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
-use stead_model::text::{one_line, printable};
+use stead_core::text::{one_line, printable};
 
 /// A command's stdout and stderr. Cheap to clone.
 #[derive(Debug, Clone)]

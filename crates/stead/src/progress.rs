@@ -6,7 +6,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::{collections::BTreeMap, io, time::Duration};
 use stead_cluster::{Event, Events};
-use stead_model::{
+use stead_core::{
     NodeName,
     text::{one_line, printable},
 };

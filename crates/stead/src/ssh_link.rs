@@ -9,13 +9,13 @@ use crate::{
 use std::{ffi::OsString, io::Write, path::Path};
 use stead_cluster::{Record, access::remote};
 use stead_incus::{Dialect, ExecChunk, requests::exec::Command};
-use stead_model::agent::ExecRequest;
 use stead_operations::status;
 use stead_provision::{
     emulator,
     emulator::{SshArgs, UNREACHABLE},
     link::{LINK_NAME, user_dir},
 };
+use stead_spec::agent::ExecRequest;
 use tokio::io::stdin;
 
 /// Emulates ssh for the given arguments, and returns the exit code.

@@ -14,7 +14,7 @@ pub struct Random(pub u64);
 
 impl Random {
     fn next(&mut self) -> u64 {
-        stead_model::split_mix_64(&mut self.0)
+        stead_core::split_mix_64(&mut self.0)
     }
     /// Returns a number in `0..n`.
     pub fn below(&mut self, n: usize) -> usize {

@@ -6,8 +6,8 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
+use stead_core::EngineFacts;
 use stead_machine::backend::ALL;
-use stead_model::EngineFacts;
 
 /// The files that may name an engine, relative to crates/.
 const ENGINES: [&str; 3] =

@@ -36,8 +36,8 @@ use std::{
     task::{Context, Poll, ready},
     time::Duration,
 };
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_spec::{
     agent::{
         Access, AccessRequest, EngineStatus, ExecRequest, FaultOutcome, FaultRequest, InstanceStatus,
         JoinRequest, JoinTokenRequest, NodeStatus, Readiness, ReconcileReport, ReconcileRequest,
@@ -477,7 +477,7 @@ impl Client {
     pub async fn restore_member(&self, request: &RestoreMemberRequest) -> Result<(), ClientError> {
         self.post_empty("restore a member", "/v1/engine/restore", request, self.timeouts.engine).await
     }
-    /// Makes the engine write a cluster backup to [`stead_model::agent::BACKUP`] in the engine's state directory.
+    /// Makes the engine write a cluster backup to [`stead_spec::agent::BACKUP`] in the engine's state directory.
     pub async fn back_up(&self) -> Result<(), ClientError> {
         self.post_empty("create a backup", "/v1/engine/backup", &(), BACKUP_TIMEOUT).await
     }

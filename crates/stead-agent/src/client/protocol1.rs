@@ -8,10 +8,8 @@ use super::Client;
 use crate::{ClientError, Event};
 use serde_json::{Value, json};
 use std::{io, net::SocketAddr};
-use stead_model::{
-    EngineFacts, NodeName,
-    agent::{EventKind, ExecRequest, JoinTokenRequest, RemoveMemberRequest, Token},
-};
+use stead_core::{EngineFacts, NodeName};
+use stead_spec::agent::{EventKind, ExecRequest, JoinTokenRequest, RemoveMemberRequest, Token};
 use tokio::time::timeout;
 
 /// Error message that a protocol 1 agent returns for an unknown route.
@@ -250,7 +248,7 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::agent::NodeStatus;
+    use stead_spec::agent::NodeStatus;
 
     #[test]
     fn status_gets_event_kinds_and_service_times() {

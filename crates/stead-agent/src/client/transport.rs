@@ -18,7 +18,7 @@ use stead_http::{
     client::{Connection, read_body},
     proxy::set_keepalive,
 };
-use stead_model::agent::{ErrorBody, FIRST_PROTOCOL, PROTOCOL, PROTOCOL_HEADER};
+use stead_spec::agent::{ErrorBody, FIRST_PROTOCOL, PROTOCOL, PROTOCOL_HEADER};
 use tokio::{net::TcpStream, time::timeout};
 
 /// Maximum size of a JSON response, in bytes. A node status with 500 timeline events is about 50 KiB, and the instance

@@ -9,15 +9,13 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
+use stead_core::ClusterName;
 use stead_fleet::{
     access::{Redirect, Transport},
     shell::{CommandOutput, ShellError},
 };
-use stead_model::{
-    ClusterName,
-    agent::{ExecRequest, NodePhase},
-};
 use stead_os::{chain, poll::Poller};
+use stead_spec::agent::{ExecRequest, NodePhase};
 
 /// Timeout for a command on a member. `du` can take minutes for a large instance on slow disks.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);

@@ -7,11 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_agent::Client;
+use stead_core::EngineFacts;
 use stead_files::partial::PartialFile;
-use stead_model::{
-    EngineFacts,
-    agent::{BACKUP, EngineState},
-};
+use stead_spec::agent::{BACKUP, EngineState};
 use tokio::fs::File;
 
 /// Kubernetes' state directory on a node.

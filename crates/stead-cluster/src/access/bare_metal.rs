@@ -4,8 +4,9 @@ use super::dial::HostDialer;
 use crate::{ClusterError, Layout, plan::desired::agent_address, state::identities};
 use std::{net::SocketAddr, sync::Arc};
 use stead_agent::Client;
+use stead_core::NodeName;
 use stead_files::state;
-use stead_model::{NodeName, NodeSpec, agent::NodeStatus};
+use stead_spec::{NodeSpec, agent::NodeStatus};
 
 /// The file in a node's directory with the ID of a boot that a command has begun to shut down.
 const STOPPING: &str = "stopping";

@@ -20,16 +20,13 @@ use std::{
     time::Duration,
 };
 use stead_agent::ClientError;
+use stead_core::{ClusterName, EngineFacts, NodeName, text};
 use stead_files::state;
 use stead_incus::{Client, Dialect, Endpoint, Identity, quorum, tls};
-use stead_model::{
-    ClusterName, EngineFacts, NodeName,
-    agent::{
-        Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState, TrustTokenRequest,
-    },
-    text,
-};
 use stead_network::HostNetworkSpec;
+use stead_spec::agent::{
+    Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState, TrustTokenRequest,
+};
 
 /// The start of the name under which an engine trusts the operator's certificate.
 pub const OPERATOR_PREFIX: &str = "stead-operator-";

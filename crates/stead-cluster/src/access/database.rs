@@ -7,7 +7,7 @@ use crate::ClusterError;
 use serde_json::{Value, json};
 use std::time::Duration;
 use stead_agent::Client;
-use stead_model::EngineFacts;
+use stead_core::EngineFacts;
 
 /// Query timeout. It is needed because the database never responds without quorum.
 const TIMEOUT: Duration = Duration::from_secs(30);

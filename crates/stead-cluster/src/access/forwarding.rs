@@ -8,10 +8,8 @@ use crate::{ClusterError, plan::state_disk};
 use futures_util::future::join_all;
 use std::time::Duration;
 use stead_agent::Client;
-use stead_model::{
-    EngineKind, NodeName,
-    agent::{EventKind, NodeStatus},
-};
+use stead_core::{EngineKind, NodeName};
+use stead_spec::agent::{EventKind, NodeStatus};
 use tokio::time::timeout;
 
 /// Maximum number of members to check. This limits the number of requests in a large cluster.

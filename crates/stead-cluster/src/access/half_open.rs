@@ -10,8 +10,9 @@ use std::{
     time::Duration,
 };
 use stead_agent::Client;
-use stead_model::{agent::NodeStatus, engine::ENGINE_PORT};
+use stead_core::engine::ENGINE_PORT;
 use stead_os::tcp_table;
+use stead_spec::agent::NodeStatus;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

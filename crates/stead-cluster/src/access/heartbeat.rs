@@ -8,8 +8,9 @@ use super::{database, remote};
 use futures_util::FutureExt as _;
 use std::{pin::pin, time::Duration};
 use stead_agent::Client;
+use stead_core::{EngineFacts, EngineKind};
 use stead_incus::types::Member;
-use stead_model::{EngineFacts, EngineKind, agent::NodeStatus};
+use stead_spec::agent::NodeStatus;
 use tokio::time::timeout;
 
 const HUB: &str = "event-hub";

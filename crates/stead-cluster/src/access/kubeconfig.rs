@@ -22,7 +22,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{ClusterName, text};
+use stead_core::{ClusterName, text};
 use stead_os::poll::Poller;
 
 /// How long to wait while another process holds the kubeconfig lock.

@@ -11,8 +11,8 @@ use std::{
 };
 use stead_agent::{Dial, client::DialFuture};
 use stead_machine::{stored, supervise};
-use stead_model::faults::Fault;
 use stead_network::{HostEntry, faults, faults::WireState, netns};
+use stead_spec::faults::Fault;
 use tokio::net::TcpStream;
 
 /// How long the bypass has before the link itself is tried too. A node without IPv6 is reachable only over its link.

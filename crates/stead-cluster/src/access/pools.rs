@@ -5,7 +5,7 @@ use super::remote;
 use crate::ClusterError;
 use std::time::Duration;
 use stead_agent::Client;
-use stead_model::EngineKind;
+use stead_core::EngineKind;
 
 /// How long a member may take to write its cached data.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -9,10 +9,11 @@ use crate::{
 };
 use std::{net::SocketAddr, sync::Arc};
 use stead_agent::{Dial, Identity, client::Client};
+use stead_core::{ClusterName, NodeName};
 use stead_files::state;
 use stead_machine::{NodeMachine, supervise};
-use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
 use stead_network::HostNetworkSpec;
+use stead_spec::{NodeSpec, agent::ExecRequest};
 use tokio::net::TcpStream;
 
 /// Returns a client for the named node's agent.

@@ -11,11 +11,11 @@ use crate::{
 };
 use serde_json::{Value, json};
 use stead_agent::Client;
+use stead_core::{ClusterName, text};
 use stead_files::state;
-use stead_model::{
-    ClusterName, NodeSpec,
+use stead_spec::{
+    NodeSpec,
     kubernetes::{API_PORT, Bootstrap, DOMAIN, KubernetesSpec, PodNetwork},
-    text,
 };
 
 /// The control plane's admin kubeconfig.
@@ -67,7 +67,7 @@ pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, 
 }
 
 /// Returns a node's Kubernetes configuration from its most recent spec.
-fn kubernetes_spec(layout: &Layout, node: &stead_model::NodeName) -> Result<KubernetesSpec, ClusterError> {
+fn kubernetes_spec(layout: &Layout, node: &stead_core::NodeName) -> Result<KubernetesSpec, ClusterError> {
     let spec: Option<NodeSpec> = state::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let part = spec.and_then(|s| s.engine?.kubernetes);
     part.map(|part| *part).ok_or_else(|| remote::never_started(node))
@@ -118,7 +118,7 @@ async fn write(agent: &Client, path: &str, text: &str) -> Result<(), ClusterErro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::ClusterSpec;
+    use stead_cluster_file::ClusterSpec;
 
     #[test]
     fn join_configuration_describes_the_cluster() {

@@ -3,7 +3,7 @@
 //!
 //! `desired` describes nodes for the current release. This module adapts the result to each node's image and running
 //! machine, so that upgrading the `stead` binary restarts nothing. Protocol versions are handled in `stead-agent`, and
-//! file versions in `stead_model::format`.
+//! file versions in `stead_core::format`.
 
 use super::kubernetes::network_policy;
 use crate::{
@@ -15,10 +15,11 @@ use crate::{
     },
 };
 use std::{collections::BTreeMap, path::PathBuf};
+use stead_cluster_file::ClusterSpec;
 use stead_files::state;
 use stead_image::Store;
 use stead_machine::{NodeMachine, node::compat::ImageNode, supervise};
-use stead_model::{ClusterSpec, Manifest, NodeSpec, node::NodeRevision};
+use stead_spec::{Manifest, NodeSpec, node::NodeRevision};
 
 /// Adapts the desired nodes to their images and to machines that are already running. `manifests` are the cluster's
 /// images.
@@ -121,8 +122,9 @@ pub(crate) fn refuse_newer_agents(observed: &Observed) -> Result<(), ClusterErro
 mod tests {
     use super::*;
     use crate::fixtures::desired_state;
+    use stead_core::EngineKind;
     use stead_machine::node::compat::CompatError;
-    use stead_model::{EngineKind, cluster::Backend};
+    use stead_spec::Backend;
 
     fn image(revision: NodeRevision) -> ImageNode {
         ImageNode { image: "old".parse().unwrap(), revision }

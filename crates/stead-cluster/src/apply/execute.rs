@@ -11,7 +11,7 @@ use crate::{
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::{collections::BTreeSet, future::pending};
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// How many times one command may replan. The member that a plan chose for a step rarely fails, so four failed plans in
 /// a row suggest a different cause.
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{desired_state, name};
     use std::cell::RefCell;
-    use stead_model::EngineKind;
+    use stead_core::EngineKind;
 
     /// A target that logs when steps begin and end. Each step yields a few times so that others can interleave.
     #[derive(Default)]

@@ -6,8 +6,8 @@ use crate::{
     state::volumes,
 };
 use std::{fs, io, path::Path};
-use stead_model::node::Sharing;
 use stead_network::{NetworkError, host_routes};
+use stead_spec::node::Sharing;
 
 /// Checks the mounts and host routes, and replaces each mount's source with its real path.
 pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired) -> Result<(), ClusterError> {

@@ -14,8 +14,8 @@ use crate::{
     state::{claim, identities::Pki},
 };
 use std::collections::BTreeSet;
+use stead_core::NodeName;
 use stead_files::state;
-use stead_model::NodeName;
 
 /// A cluster on this host, for the duration of one command.
 pub(crate) struct LocalCluster {

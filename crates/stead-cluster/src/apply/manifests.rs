@@ -10,8 +10,8 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+use stead_cluster_file::ClusterSpec;
 use stead_files::input;
-use stead_model::ClusterSpec;
 
 /// Extensions of the files that are read from a manifest directory.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];

@@ -15,8 +15,9 @@ use crate::{
 };
 use futures_util::future::join_all;
 use std::{collections::BTreeSet, time::Duration};
+use stead_core::{EngineFacts, NodeName};
 use stead_files::state;
-use stead_model::{EngineFacts, NodeName, agent::NodeStatus, node::EngineRole};
+use stead_spec::{agent::NodeStatus, node::EngineRole};
 use tokio::sync::Mutex;
 
 const TRUST_TIMEOUT: Duration = Duration::from_secs(10);

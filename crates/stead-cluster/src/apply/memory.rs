@@ -10,13 +10,13 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
 use stead_agent::Client;
-use stead_files::state;
-use stead_machine::{MachinePhase, NodeMachine, StoredMachine, backend, supervise};
-use stead_model::{
-    ClusterName, EngineKind, NodeName, NodeSpec,
-    agent::ResumeRequest,
+use stead_core::{
+    ClusterName, EngineKind, NodeName,
     format::{Format, Plain, Stored},
 };
+use stead_files::state;
+use stead_machine::{MachinePhase, NodeMachine, StoredMachine, backend, supervise};
+use stead_spec::{NodeSpec, agent::ResumeRequest};
 
 /// The file in a copy's directory with the name of the cluster in which its nodes have booted.
 pub const BOOTED_AS: &str = "booted-as.json";

@@ -31,9 +31,9 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, Identity};
+use stead_core::NodeName;
 use stead_machine::supervise;
-use stead_model::{
-    NodeName,
+use stead_spec::{
     agent::{EngineState, NodeStatus, RenewalRequest},
     node::AgentSpec,
 };

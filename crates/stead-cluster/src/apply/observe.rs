@@ -21,13 +21,11 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, Identity};
+use stead_core::{Failure, NodeName};
 use stead_files::state;
 use stead_machine::{Machine, MachinePhase, NodeMachine, StoredMachine, backend, supervise};
-use stead_model::{
-    Failure, NodeName,
-    agent::{EngineState, NodeStatus},
-};
 use stead_network::HostNetworkSpec;
+use stead_spec::agent::{EngineState, NodeStatus};
 
 /// How long an agent may take to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);

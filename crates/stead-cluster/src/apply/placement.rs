@@ -2,6 +2,7 @@
 
 use crate::ClusterError;
 use std::{collections::BTreeMap, path::Path};
+use stead_core::NodeName;
 use stead_fleet::{
     observe::{self, GatherOptions},
     plan::new_instances::{self, LaunchOptions, NewInstanceError},
@@ -11,7 +12,6 @@ use stead_machine::{
     Machine, NodeMachine, StoredMachine,
     backend::{self, Located, RemoteMachineError, Whereabouts},
 };
-use stead_model::NodeName;
 use stead_os::note;
 use stead_placement::{Policy, snapshot::InstanceKind};
 
@@ -106,8 +106,8 @@ mod tests {
     use super::*;
     use crate::fixtures::name;
     use std::collections::BTreeSet;
+    use stead_core::instance::{GROUP, GROUP_MODE, GROUP_STRENGTH};
     use stead_incus::{Dialect, requests::instances::NewInstance};
-    use stead_model::instance::{GROUP, GROUP_MODE, GROUP_STRENGTH};
     use stead_testkit::fake::{Fake, Usage};
 
     fn instance(node: &str) -> NewInstance {

@@ -18,9 +18,9 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, Event};
+use stead_core::{Digest, NodeName};
 use stead_image::kubernetes::{own::SCRIPT_PATH, versions::copy_program};
-use stead_model::{
-    Digest, NodeName,
+use stead_spec::{
     agent::{EngineState, ExecRequest, ServiceState, ServiceStatus},
     programs::kubernetes::API_SERVER,
 };
@@ -184,7 +184,7 @@ async fn log_tail(agent: &Client, name: &str) -> String {
             text.extend_from_slice(&chunk);
         }
     }
-    let lines: Vec<_> = String::from_utf8_lossy(&text).lines().map(stead_model::text::one_line).collect();
+    let lines: Vec<_> = String::from_utf8_lossy(&text).lines().map(stead_core::text::one_line).collect();
     lines.join("\n")
 }
 
@@ -217,7 +217,7 @@ async fn script(
                 }
                 Some(Event::Exit(exit)) => {
                     let stderr = String::from_utf8_lossy(&stderr);
-                    return Err(exit.error.unwrap_or_else(|| stead_model::text::one_line(stderr.trim())));
+                    return Err(exit.error.unwrap_or_else(|| stead_core::text::one_line(stderr.trim())));
                 }
                 None => return Err("the command closed its connection without an exit status".to_owned()),
             }

@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
-use stead_model::{EngineKind, NodeName};
+use stead_core::{EngineKind, NodeName};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Concurrent starts per CPU for nodes without an engine.

@@ -6,8 +6,8 @@ use crate::{
     error::RequestError,
     plan::{check, check::Flaw, desired::Desired, erasure, observed::Observed, supported_changes},
 };
+use stead_core::NodeName;
 use stead_machine::NodeMachine;
-use stead_model::NodeName;
 
 /// Verifies and places a plan from the planner.
 ///

@@ -10,7 +10,7 @@ use stead_machine::{
         wait::{NotReady, WaitError, WaitTarget},
     },
 };
-use stead_model::agent::NodeStatus;
+use stead_spec::agent::NodeStatus;
 
 /// Waits for one cluster node, with a deadline.
 pub(crate) struct Watch<'a> {

@@ -20,8 +20,9 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use stead_cluster_file::ClusterSpec;
+use stead_core::ClusterName;
 use stead_files::Lock;
-use stead_model::{ClusterName, ClusterSpec};
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -9,7 +9,8 @@ use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt::Debug, net::SocketAddr, path::PathBuf, sync::Arc};
 use stead_agent::{Client, Dial};
-use stead_model::{ClusterName, ClusterSpec, EngineKind, NodeName};
+use stead_cluster_file::ClusterSpec;
+use stead_core::{ClusterName, EngineKind, NodeName};
 
 /// Clients for the agents that have responded, with their open connections.
 pub type Agents = BTreeMap<NodeName, Client>;

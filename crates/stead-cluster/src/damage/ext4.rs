@@ -3,7 +3,7 @@
 //! An unreplayed journal, which a power cut leaves, is not damage.
 
 use std::{fs::File, os::unix::fs::FileExt as _, path::Path};
-use stead_model::node::{DATA_LABEL, GROWTH_MARK, GROWTH_MARK_OFFSET};
+use stead_spec::node::{DATA_LABEL, GROWTH_MARK, GROWTH_MARK_OFFSET};
 
 const PRIMARY: u64 = 1024;
 /// The offsets of the first backup superblock, with blocks of 1 KiB and of 4 KiB.

@@ -14,10 +14,10 @@ use crate::{
 use ext4::UnfinishedResize;
 use futures_util::future::join_all;
 use std::{future::pending, path::PathBuf, time::Duration};
-use stead_model::{
-    ClusterName, Failure as _, NodeName,
+use stead_core::{ClusterName, Failure as _, NodeName};
+use stead_spec::{
+    DATA_SERIAL,
     agent::{DamagedDisk, DiskDamage},
-    cluster::DATA_SERIAL,
 };
 
 /// A node that does not respond in this time is judged by its disk files alone.
@@ -185,8 +185,8 @@ mod tests {
     use super::*;
     use crate::fixtures::{name, status};
     use std::{fs, os::unix::fs::FileExt as _};
-    use stead_model::node::{GROWTH_MARK, GROWTH_MARK_OFFSET};
     use stead_os::Program;
+    use stead_spec::node::{GROWTH_MARK, GROWTH_MARK_OFFSET};
     use stead_testkit::stead_test;
 
     #[stead_test(files, programs("mkfs.ext4", "debugfs"))]

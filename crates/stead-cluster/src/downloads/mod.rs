@@ -19,16 +19,19 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_files::state;
-use stead_image::oci::cache::{self, CacheSettings};
-use stead_model::{
-    ClusterSpec, Manifest, NodeSpec,
-    agent::ExecRequest,
-    container_runtime::{CREDENTIALS_UPDATE, Credentials, RuntimeSpec},
+use stead_cluster_file::ClusterSpec;
+use stead_core::{
     format::{Format, Stored},
     http_proxy::HttpProxy,
 };
+use stead_files::state;
+use stead_image::oci::cache::{self, CacheSettings};
 use stead_network::HostService;
+use stead_spec::{
+    Manifest, NodeSpec,
+    agent::ExecRequest,
+    container_runtime::{CREDENTIALS_UPDATE, Credentials, RuntimeSpec},
+};
 use tokio::{net::TcpStream, time::timeout};
 
 /// The timeout for sending credentials to one node.

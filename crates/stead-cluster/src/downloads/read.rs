@@ -6,17 +6,17 @@ use crate::{
     error::{RequestError, chain},
 };
 use std::{collections::BTreeMap, path::Path};
+use stead_cluster_file::{
+    Kubernetes,
+    registries::{HOST_LOGIN, registry_url},
+};
+use stead_core::http_proxy::HttpProxy;
 use stead_files::state;
 use stead_image::oci::registry::{Access, find_login, read_ca};
 use stead_machine::node::compat::ImageNode;
-use stead_model::{
+use stead_spec::{
     Manifest,
-    cluster::{
-        Kubernetes,
-        registries::{HOST_LOGIN, registry_url},
-    },
     container_runtime::{Credentials, Runtime},
-    http_proxy::HttpProxy,
     node::NodeRevision,
 };
 

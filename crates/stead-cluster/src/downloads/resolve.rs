@@ -4,15 +4,17 @@ use super::{Downloads, NodeLocation, Remembered};
 use crate::{domain, error::RequestError};
 use ipnet::IpNet;
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
-use stead_image::oci::cache::CacheSettings;
-use stead_model::{
-    ClusterSpec, HttpUrl, ImageName, KeyError,
-    cluster::Network,
-    container_runtime::{CacheSpec, Credentials, RuntimeSpec},
+use stead_cluster_file::{ClusterSpec, Network};
+use stead_core::{
+    HttpUrl, ImageName, KeyError,
     http_proxy::{HttpProxy, ProxyChoice, ProxySource},
+};
+use stead_image::oci::cache::CacheSettings;
+use stead_network::{HostService, ServiceTarget};
+use stead_spec::{
+    container_runtime::{CacheSpec, Credentials, RuntimeSpec},
     kubernetes::DOMAIN,
 };
-use stead_network::{HostService, ServiceTarget};
 
 /// The cache's port on the host's address in the first network.
 const CACHE_PORT: u16 = 8485;

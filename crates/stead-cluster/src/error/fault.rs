@@ -2,8 +2,8 @@
 
 use super::ClusterError;
 use stead_agent::ClientError;
+use stead_core::{ClusterName, Failure, FailureKind, NodeName};
 use stead_machine::MachineError;
-use stead_model::{ClusterName, Failure, FailureKind, NodeName};
 
 #[derive(Debug, thiserror::Error)]
 pub enum FaultProblem {

@@ -1,13 +1,12 @@
 //! Requests that cannot succeed as given. All of them are bad input, because retrying cannot help.
 
 use std::{io, path::PathBuf};
-use stead_machine::backend::ForksUnsupported;
-use stead_model::{
+use stead_core::{
     ClusterName, EngineKind, ImageName, NodeName, ParseError, SpecError,
-    cluster::Backend,
-    faults::FaultError,
     names::{NameError, SnapshotName},
 };
+use stead_machine::backend::ForksUnsupported;
+use stead_spec::{Backend, faults::FaultError};
 
 /// Why a request is invalid for this cluster, image or host.
 #[derive(Debug, thiserror::Error)]

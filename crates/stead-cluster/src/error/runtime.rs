@@ -1,7 +1,7 @@
 //! Runtime failures that several operations share. A retry may fix them, so they exit with 1.
 
 use std::{io, net::SocketAddr, path::PathBuf};
-use stead_model::{ClusterName, Failure, FailureKind, ImageName, NodeName, SpecError};
+use stead_core::{ClusterName, Failure, FailureKind, ImageName, NodeName, SpecError};
 
 /// A cluster, node or engine that an operation needs is not running. `stead up` starts it.
 #[derive(Debug, thiserror::Error)]

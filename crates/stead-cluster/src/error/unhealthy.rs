@@ -1,9 +1,7 @@
 //! Reasons why a cluster does not work although its machines can run.
 
-use stead_model::{
-    ClusterName, Failure, FailureKind, NodeName,
-    agent::{CrashLoop, ReconcileFailure},
-};
+use stead_core::{ClusterName, Failure, FailureKind, NodeName};
+use stead_spec::agent::{CrashLoop, ReconcileFailure};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Unhealthy {

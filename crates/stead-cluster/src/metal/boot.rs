@@ -3,8 +3,8 @@
 use super::published::{Label, NodeConfig};
 use crate::{ClusterError, access::remote, apply::reboot::slots};
 use stead_agent::Client;
-use stead_model::{
-    Digest,
+use stead_core::Digest;
+use stead_spec::{
     agent::{NodePhase, NodeStatus},
     metal::ImageLocation,
 };

@@ -25,7 +25,8 @@ use crate::{
     state::identities,
 };
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
-use stead_model::{NodeName, agent::EngineState};
+use stead_core::NodeName;
+use stead_spec::agent::EngineState;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a failed plan. The cluster's lock is free during it.

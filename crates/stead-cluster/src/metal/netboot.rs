@@ -19,10 +19,10 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
+use stead_core::{ImageName, MacAddress};
 use stead_files::{Lock, state};
 use stead_image::{boot_media::BootImage, digest};
 use stead_metal::{EventSink, ImageFiles, Inventory, Machine, Server, Settings, read_spec_dir};
-use stead_model::{ImageName, MacAddress};
 use tokio::sync::mpsc::Receiver;
 
 /// How often the server reads what other commands have published.
@@ -33,7 +33,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Source {
     /// A directory of node specs, and the image that they boot.
     Directory { path: PathBuf, image: ImageName },
-    /// A cluster file that has passed [`stead_model::metal::check::cluster`].
+    /// A cluster file that has passed [`stead_cluster_file::metal::check`].
     Cluster(Box<UpRequest>),
 }
 

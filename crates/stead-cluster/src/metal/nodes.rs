@@ -18,9 +18,10 @@ use crate::{
 };
 use std::sync::Arc;
 use stead_agent::Client;
+use stead_core::EngineKind;
 use stead_machine::{MachinePhase, MachineState};
-use stead_model::{
-    EngineKind, NodeSpec,
+use stead_spec::{
+    NodeSpec,
     agent::{DiskOutcome, NodePhase, NodeStatus},
 };
 

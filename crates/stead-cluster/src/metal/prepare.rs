@@ -22,12 +22,12 @@ use std::{
     net::{IpAddr, UdpSocket},
     path::PathBuf,
 };
+use stead_cluster_file::ClusterSpec;
+use stead_core::{EngineKind, NodeName};
 use stead_image::boot_media::{self, BootImage};
 use stead_machine::{NodeMachine, backend::BARE_METAL, node::compat::ImageNode};
 use stead_metal::ImageFiles;
-use stead_model::{
-    ClusterSpec, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL, metal::cmdline, node::NetworkSpec,
-};
+use stead_spec::{DATA_SERIAL, NodeSpec, node::NetworkSpec};
 
 pub(super) struct Prepared {
     pub(super) layout: Layout,
@@ -42,7 +42,7 @@ pub(super) struct Prepared {
     pub(super) is_new: bool,
 }
 
-/// Prepares a cluster file that has passed [`stead_model::metal::check::cluster`].
+/// Prepares a cluster file that has passed [`stead_cluster_file::metal::check`].
 ///
 /// # Errors
 /// Fails if a local cluster has the same name or the image is unsuitable.
@@ -114,7 +114,11 @@ pub(super) async fn prepare(
             crate::domain::keep_names(&mut spec, &published);
         }
         image_node.check(&spec, BARE_METAL, false)?;
-        let boot = |mac| BootFile { mac, image: image.clone(), arguments: cmdline::for_node(&node) };
+        let boot = |mac| BootFile {
+            mac,
+            image: image.clone(),
+            arguments: stead_cluster_file::metal::kernel_arguments(&node),
+        };
         configs.extend(node.nics.first().map(|nic| NodeConfig { boot: boot(nic.mac), spec }));
     }
     // This proves that the image can boot, and caches its initrd for the server.

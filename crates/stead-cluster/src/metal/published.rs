@@ -10,14 +10,14 @@
 use crate::{ClusterError, Host, Layout, Record, access::bare_metal, plan};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
+use stead_core::{
+    Digest, ImageName, MacAddress, NodeName,
+    format::{Format, Stored},
+};
 use stead_files::{Lock, state};
 use stead_image::{boot_media::CMDLINE_EXTENSION, digest};
-use stead_model::{
-    Digest, ImageName, MacAddress, NodeName, NodeSpec,
-    format::{Format, Stored},
-    node::EngineRole,
-};
 use stead_os::poll::Poller;
+use stead_spec::{NodeSpec, node::EngineRole};
 
 /// How long the server may take to load a configuration. It only opens the image's files.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);

@@ -28,8 +28,8 @@ use crate::{
 };
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_spec::{
     agent::{NodePhase, StopRequest},
     node::EngineRole,
 };

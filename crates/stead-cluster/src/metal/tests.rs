@@ -19,11 +19,12 @@ use crate::{
     },
 };
 use std::path::Path;
-use stead_model::{
-    ClusterSpec, Digest, EngineKind, MacAddress,
+use stead_cluster_file::ClusterSpec;
+use stead_core::{Digest, EngineKind, MacAddress};
+use stead_spec::{
     agent::{
-        DiskOutcome, DiskStatus, EngineState,
-        EngineState::{Offline, Online, Starting, Waiting},
+        DiskOutcome, DiskStatus,
+        EngineState::{self, Offline, Online, Starting, Waiting},
     },
     metal::cmdline,
 };

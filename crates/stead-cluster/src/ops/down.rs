@@ -12,9 +12,9 @@ use crate::{
     state::{claim, identities},
 };
 use std::fs;
+use stead_core::{ClusterName, NodeName};
 use stead_files::{Lock, state};
 use stead_machine::supervise;
-use stead_model::{ClusterName, NodeName};
 use stead_network::{HostNetworkSpec, host_routes};
 
 /// How a cluster is taken down.

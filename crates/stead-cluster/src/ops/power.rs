@@ -21,8 +21,9 @@ use crate::{
     state::{faults::stopping_fault, identities, lock::LockMode},
 };
 use std::collections::BTreeSet;
+use stead_core::{ClusterName, EngineKind, NodeName};
 use stead_machine::{MachinePhase, supervise};
-use stead_model::{ClusterName, EngineKind, NodeName, faults::Fault};
+use stead_spec::faults::Fault;
 
 /// Brings nodes to a power state in parallel, or reboots them one after another. Returns once they have stopped, or
 /// once their services are running and the other members can reach them.

@@ -10,9 +10,9 @@ use crate::{
     state::faults::Entry,
 };
 use std::{collections::BTreeSet, fs, path::PathBuf};
+use stead_core::NodeName;
 use stead_files::state;
 use stead_machine::supervise;
-use stead_model::NodeName;
 use stead_network::HostNetworkSpec;
 
 /// The state of a cluster before a plan is applied.

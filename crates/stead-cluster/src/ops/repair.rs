@@ -8,8 +8,8 @@ use crate::{
     blocking::blocking,
     plan::{Power, Repair, desired::Desired},
 };
+use stead_core::NodeName;
 use stead_machine::supervise;
-use stead_model::NodeName;
 
 /// Changes nothing.
 pub(crate) async fn plan(cluster: &Cluster, desired: &Desired) -> Result<Vec<Repair>, ClusterError> {

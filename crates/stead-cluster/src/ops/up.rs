@@ -9,10 +9,8 @@ use crate::{
     plan::{Power, PowerGoal},
 };
 use std::time::Duration;
-use stead_model::{
-    ClusterName, ImageName, NodeName,
-    cluster::{Nodes, RoleCounts},
-};
+use stead_cluster_file::{Nodes, RoleCounts};
+use stead_core::{ClusterName, ImageName, NodeName};
 
 pub use crate::{
     cluster::{UpReport, UpRequest},
@@ -190,7 +188,7 @@ pub fn scaled_request(
     if let Some(kubernetes) = &mut spec.kubernetes {
         kubernetes.nodes.retain(|node, _| names.contains(node));
     }
-    spec.check().map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+    spec.check().map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })?;
     Ok(UpRequest { spec, base_dir })
 }
 

@@ -5,7 +5,7 @@ use super::{
     steps::{Action, Deletion, DeletionKind, StopMode},
 };
 use crate::plan::{desired::Desired, observed::Observed, state_disk};
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 impl Plan {
     /// Returns the members whose instances and volumes this plan discards. A member is included if it rejoins, is

@@ -15,6 +15,8 @@ use std::{
     path::PathBuf,
 };
 use stead_agent::Identity;
+use stead_cluster_file::{ClusterSpec, NicKind, ResolvedNic, ResolvedNode, Topology, topology::TopologyNode};
+use stead_core::{Digest, EngineKind, ImageName, NodeName};
 use stead_image::{digest, kubernetes::versions::Versions};
 use stead_machine::{
     NodeMachine, backend,
@@ -22,11 +24,9 @@ use stead_machine::{
     machine::Hosting,
     stored::{MachineDisk, MachineNic},
 };
-use stead_model::{
-    ClusterSpec, Digest, EngineKind, ImageName, Manifest, NodeName, Topology,
-    cluster::{
-        Backend, DATA_SERIAL, DiskRole, NicKind, Publish, ResolvedNic, ResolvedNode, topology::TopologyNode,
-    },
+use stead_network::{ApiProbe, BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget};
+use stead_spec::{
+    Backend, DATA_SERIAL, DiskRole, Manifest, Publish,
     kubernetes::{KubernetesSpec, REGISTRY_PACKAGE},
     manifest::Artifact,
     mounts::{HostMount, NodeMount},
@@ -36,7 +36,6 @@ use stead_model::{
     },
     recipe::SystemSpec,
 };
-use stead_network::{ApiProbe, BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget};
 
 /// What the user's command says about the nodes. The default permits no erasure.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -148,7 +147,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let spec = &inputs.record.spec;
     let resolved = inputs.record.nodes();
     let topology = Topology::from_spec(spec)
-        .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+        .map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let blob = |a: &Artifact| inputs.blobs.join(a.digest.hex());
     let kind = inputs.record.engine;
     if let Some(first) = resolved.first().filter(|first| !kind.is_none() && !first.is_member) {
@@ -313,7 +312,7 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
     let spec = &inputs.record.spec;
     check_ssh_server(spec, inputs.manifest)?;
     let topology = Topology::from_spec(spec)
-        .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+        .map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let parts = kubernetes(inputs)?;
     let mut member_parts = parts.iter();
     let mut specs = Vec::new();
@@ -347,7 +346,7 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
     }
     let mut parts = spec
         .kubernetes_nodes()
-        .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+        .map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let image = inputs.manifest;
     if parts.iter().any(|part| part.registry.is_some()) && !image.packages.contains_key(REGISTRY_PACKAGE) {
         return Err(RequestError::Key {
@@ -372,7 +371,7 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
     {
         parts
             .iter_mut()
-            .for_each(|part| part.node_resources = stead_model::kubernetes::NodeResources::Machine);
+            .for_each(|part| part.node_resources = stead_spec::kubernetes::NodeResources::Machine);
     }
     for part in parts.iter_mut().filter(|part| part.control_plane) {
         part.manifests.clone_from(inputs.manifests);
@@ -492,7 +491,7 @@ fn node_spec(
         cluster: spec.name.clone(),
         name: node.name.clone(),
         shutdown_timeout_s: None,
-        watch: stead_model::faults::Watch {
+        watch: stead_spec::faults::Watch {
             logs: spec.watch.logs && node.persistent_root,
             ..spec.watch.clone()
         },
@@ -567,7 +566,8 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
         })
         .collect();
     let target = |p: &Publish| {
-        let mut served = p.targets(nodes).into_iter().map(|n| SocketAddr::new(first_address(n), p.port));
+        let mut served =
+            ResolvedNode::targets_of(p, nodes).into_iter().map(|n| SocketAddr::new(first_address(n), p.port));
         let target = served.next()?;
         Some(PublishTarget {
             publish: p.clone(),

@@ -3,7 +3,8 @@
 use super::{Action, Deletion, Plan, desired::Consent, observed::Observed, state_disk};
 use crate::state::record::Origin;
 use std::{collections::BTreeSet, fmt};
-use stead_model::{NodeName, agent::EngineState};
+use stead_core::NodeName;
+use stead_spec::agent::EngineState;
 
 /// A node whose data a plan would erase.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +92,7 @@ mod tests {
         fixtures::{DATA, as_applied, desired_state, name},
         plan::{DeletionKind, plan},
     };
-    use stead_model::EngineKind;
+    use stead_core::EngineKind;
 
     const BOTH: [&str; 2] = ["node1", "node2"];
 

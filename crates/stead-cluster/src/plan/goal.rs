@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use stead_model::{ImageName, NodeName};
+use stead_core::{ImageName, NodeName};
 
 /// A desired power state, and how the nodes reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]

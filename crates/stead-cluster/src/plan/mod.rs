@@ -36,7 +36,7 @@ pub(crate) use view::{comparable, is_worker};
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use stead_model::{ClusterName, EngineKind, NodeName};
+use stead_core::{ClusterName, EngineKind, NodeName};
 use summary::Summary;
 
 /// The steps that bring a cluster to its desired state.

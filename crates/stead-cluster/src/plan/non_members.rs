@@ -7,7 +7,8 @@ use crate::plan::{
     observed::{Observed, ObservedNode},
 };
 use std::collections::BTreeMap;
-use stead_model::{EngineKind, NodeName, NodeSpec};
+use stead_core::{EngineKind, NodeName};
+use stead_spec::NodeSpec;
 
 /// The desired and observed state of one part of a cluster.
 pub(crate) type Part = (Desired, Observed);
@@ -53,7 +54,8 @@ mod tests {
         fixtures::{as_applied, desired_state},
         plan::{Action, check::check, observed::Observed, plan},
     };
-    use stead_model::{EngineKind, agent::EngineState};
+    use stead_core::EngineKind;
+    use stead_spec::agent::EngineState;
 
     const LAB: &str = "nodes: {node: 2, router: 1}";
 

@@ -3,12 +3,13 @@
 use crate::plan::{Deletion, DeletionKind, own_binaries::Running, state_disk};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use stead_core::NodeName;
 use stead_machine::{MachinePhase, MachineState, NodeMachine};
-use stead_model::{
-    NodeName, NodeSpec,
+use stead_network::HostNetworkSpec;
+use stead_spec::{
+    NodeSpec,
     agent::{EngineState, NodePhase, NodeStatus},
 };
-use stead_network::HostNetworkSpec;
 
 /// The observed state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

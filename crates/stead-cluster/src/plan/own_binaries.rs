@@ -6,9 +6,10 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use stead_core::Digest;
 use stead_image::kubernetes::{BinaryLayer, own::SCRIPT_PATH};
-use stead_model::{
-    Digest, NodeSpec,
+use stead_spec::{
+    NodeSpec,
     kubernetes::Bootstrap,
     programs::kubernetes::{ALL, CONTROL_PLANE},
     recipe::Onboot,

@@ -25,7 +25,8 @@ use crate::plan::{
     state_disk,
 };
 use std::collections::BTreeMap;
-use stead_model::{NodeName, agent::EngineState, node::EngineRole, programs::kubernetes::KUBELET};
+use stead_core::NodeName;
+use stead_spec::{agent::EngineState, node::EngineRole, programs::kubernetes::KUBELET};
 
 /// Returns the plan that leads from the observed state to the desired state.
 pub fn plan(desired: &Desired, observed: &Observed) -> Plan {

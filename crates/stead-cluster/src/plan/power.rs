@@ -7,8 +7,9 @@ use super::{
     state_disk,
 };
 use std::collections::BTreeMap;
-use stead_model::{ClusterName, EngineKind, NodeName, NodeSpec, node::RootUpper};
+use stead_core::{ClusterName, EngineKind, NodeName};
 use stead_network::HostNetworkSpec;
+use stead_spec::{NodeSpec, node::RootUpper};
 
 impl Desired {
     /// Returns the desired state in which each node keeps the configuration that it last started with. A running member

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt};
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// A change without which the nodes could not be observed reliably.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

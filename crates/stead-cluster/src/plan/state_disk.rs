@@ -5,8 +5,9 @@
 //! images.
 
 use crate::plan::desired::Desired;
+use stead_core::{Bytes, ClusterName, EngineKind, NodeName};
 use stead_machine::{NodeMachine, stored::MachineDisk};
-use stead_model::{Bytes, ClusterName, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL};
+use stead_spec::{DATA_SERIAL, NodeSpec};
 
 /// File name of the automatic disk in the node's `disks` directory. It cannot clash with another disk, because disk
 /// names in a cluster file cannot contain a dot.

@@ -3,7 +3,7 @@
 use super::RebootOptions;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use stead_model::{Digest, NodeName};
+use stead_core::{Digest, NodeName};
 
 /// A step's number in its plan, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use super::{
 use crate::plan::{desired::Desired, observed::Observed};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// A plan's effect on the network and on each node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,9 @@ use crate::plan::{
 };
 use ipnet::IpNet;
 use std::net::IpAddr;
-use stead_model::{
-    NodeName, NodeSpec,
+use stead_core::NodeName;
+use stead_spec::{
+    NodeSpec,
     agent::EngineState,
     kubernetes::Bootstrap,
     programs::kubernetes::{API_SERVER, KUBELET, KubernetesVersion},
@@ -148,7 +149,7 @@ fn immutable_setting_change(desired: &Desired, observed: &Observed) -> Option<St
 mod tests {
     use super::*;
     use crate::fixtures::{as_applied, desired_state};
-    use stead_model::EngineKind;
+    use stead_core::EngineKind;
 
     fn kubernetes(yaml: &str, version: &str) -> Desired {
         Desired { version: Some(version.to_owned()), ..desired_state(yaml, 1, EngineKind::Kubernetes) }

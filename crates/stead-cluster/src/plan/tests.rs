@@ -11,9 +11,9 @@ use crate::{
         observed::{Observed, ObservedNode},
     },
 };
+use stead_core::{Bytes, EngineKind, Memory};
 use stead_machine::{Accelerator, MachinePhase};
-use stead_model::{
-    Bytes, EngineKind, Memory,
+use stead_spec::{
     agent::{EngineState, NodePhase},
     node::AgentSpec,
 };

@@ -5,7 +5,7 @@ use super::{
     steps::{Action, Deletion, NetworkChange, StepId, StopMode},
 };
 use std::fmt;
-use stead_model::{EngineKind, NodeName};
+use stead_core::{EngineKind, NodeName};
 
 /// Maximum width of the description column. Longer descriptions overflow it.
 const MAX_WIDTH: usize = 72;

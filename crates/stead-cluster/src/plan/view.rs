@@ -7,8 +7,9 @@ use crate::plan::{
 };
 use std::collections::BTreeMap;
 use stead_agent::tls;
-use stead_model::{
-    Digest, NodeName, NodeSpec,
+use stead_core::{Digest, NodeName};
+use stead_spec::{
+    NodeSpec,
     agent::{EngineState, NodeStatus},
     kubernetes::{KubernetesSpec, TaintEffect},
     node::EngineRole,

@@ -11,7 +11,7 @@ use crate::{
     plan::{Power, RebootOptions},
 };
 use simulator::Simulator;
-use stead_model::EngineKind;
+use stead_core::EngineKind;
 
 /// A sequence of events, and the transcript that is compared with a golden file.
 struct Scenario {

@@ -14,7 +14,8 @@ use crate::{
     },
 };
 use proptest::{prelude::*, sample::Index};
-use stead_model::{EngineKind, agent::EngineState};
+use stead_core::EngineKind;
+use stead_spec::agent::EngineState;
 
 /// An event in a random scenario.
 #[derive(Debug, Clone)]

@@ -6,7 +6,7 @@
 use super::{REBOOT, data, simulator::Simulator};
 use crate::{ClusterError, Events, error::chain, fixtures::name, plan::Power};
 use std::collections::BTreeMap;
-use stead_model::EngineKind;
+use stead_core::EngineKind;
 use stead_testkit::{
     random::Random,
     sequences::{Command, Disturbance, Effort, NODES, Outcome, Records, StoreId, System, explore},

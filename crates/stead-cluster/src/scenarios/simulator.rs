@@ -17,9 +17,10 @@ use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
 };
+use stead_core::{EngineKind, NodeName};
 use stead_machine::{MachinePhase, NodeMachine};
-use stead_model::{EngineKind, NodeName, NodeSpec, agent::EngineState, node::EngineRole};
 use stead_network::HostNetworkSpec;
+use stead_spec::{NodeSpec, agent::EngineState, node::EngineRole};
 use stead_testkit::{kill::killed_after, sequences::Disturbance};
 
 /// How many times a wait step yields before it times out.

@@ -10,8 +10,8 @@ use crate::{
 };
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 use stead_agent::{Client, Dial};
+use stead_core::{ClusterName, EngineKind, NodeName};
 use stead_files::state;
-use stead_model::{ClusterName, EngineKind, NodeName};
 
 #[derive(Debug)]
 pub struct BareMetal;

@@ -12,9 +12,9 @@ use crate::{
 use std::collections::BTreeSet;
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 use stead_agent::{Client, Dial};
+use stead_core::{ClusterName, EngineKind, NodeName};
 use stead_files::state;
 use stead_machine::supervise;
-use stead_model::{ClusterName, EngineKind, NodeName};
 use stead_network::HostNetworkSpec;
 
 #[derive(Debug)]

@@ -5,14 +5,14 @@
 use super::layout::Layout;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
-use stead_files::Lock;
-use stead_machine::{MachinePhase, supervise};
-use stead_model::{
+use stead_cluster_file::FaultRule;
+use stead_core::{
     NodeName,
-    cluster::FaultRule,
-    faults::{Fault, Timing},
     format::{Format, Stored},
 };
+use stead_files::Lock;
+use stead_machine::{MachinePhase, supervise};
+use stead_spec::faults::{Fault, Timing};
 
 /// Covers the moment in which the supervisor tests the [`precedence`] lock.
 const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(20);

@@ -7,7 +7,7 @@ use crate::{ClusterError, Layout, Record};
 use stead_agent::Identity;
 use stead_files::state::refuse_newer;
 use stead_machine::{MachineState, NodeMachine};
-use stead_model::NodeSpec;
+use stead_spec::NodeSpec;
 
 /// Fails if a newer Stead wrote any of the cluster's state files or started one of its supervisors.
 pub fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {

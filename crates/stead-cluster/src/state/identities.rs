@@ -12,8 +12,9 @@ use stead_agent::{
     Identity,
     pki::{ClusterCa, PkiError, renewal_due},
 };
+use stead_core::NodeName;
 use stead_files::state;
-use stead_model::{NodeName, NodeSpec};
+use stead_spec::NodeSpec;
 
 /// All certificates of a cluster.
 pub(crate) struct Pki {

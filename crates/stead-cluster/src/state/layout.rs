@@ -22,8 +22,8 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+use stead_core::{ClusterName, NodeName};
 use stead_files::state;
-use stead_model::{ClusterName, NodeName};
 use stead_network::HostNetworkSpec;
 
 const LOCK_PREFIX: &str = ".lock-";

@@ -4,11 +4,11 @@ use super::volumes::StoredVolume;
 use crate::{ClusterError, Host, Record};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use stead_files::state;
-use stead_model::{
+use stead_core::{
     ClusterName,
     format::{Format, Stored},
 };
+use stead_files::state;
 
 const FILE: &str = "origin.json";
 

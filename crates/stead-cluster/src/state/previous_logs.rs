@@ -7,7 +7,8 @@ use std::{
     fs, io,
     path::{Component, Path, PathBuf},
 };
-use stead_model::{NodeName, agent::LOG_DIRECTORIES};
+use stead_core::NodeName;
+use stead_spec::agent::LOG_DIRECTORIES;
 
 const SERVICES: &str = "stead";
 /// The most files of one node, and the bytes that are kept of each.

@@ -8,13 +8,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
-use stead_files::state;
-use stead_model::{
-    ClusterSpec, Digest, EngineKind, NodeName,
-    cluster::Kubernetes,
-    cluster::Nodes,
+use stead_cluster_file::{ClusterSpec, Kubernetes, Nodes};
+use stead_core::{
+    Digest, EngineKind, NodeName,
     format::{Format, Stored},
 };
+use stead_files::state;
 
 /// Where the list of nodes in a request comes from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -14,8 +14,9 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+use stead_core::ClusterName;
 use stead_files::state;
-use stead_model::{ClusterName, node::Sharing};
+use stead_spec::node::Sharing;
 
 const OWNER_PREFIX: &str = "project-";
 const EXTERNAL: &str = "external";

@@ -13,7 +13,9 @@ use stead_cluster::{
     power,
     state::faults::{Entry, FaultList, Seen},
 };
-use stead_model::{ClusterName, cluster::FaultRule, faults::Fault};
+use stead_cluster_file::FaultRule;
+use stead_core::ClusterName;
+use stead_spec::faults::Fault;
 
 /// The faults that [`heal`] ends.
 #[derive(Debug, Clone, Copy)]

@@ -13,14 +13,12 @@ use stead_cluster::{
     error::FaultProblem,
     state::faults::{Entry, FaultList, now_us},
 };
-use stead_model::{
-    ClusterName,
-    cluster::{
-        FaultRule,
-        fault_rule::{Action, Rule},
-    },
-    faults::{Fault, PREPARATION, Timing},
+use stead_cluster_file::{
+    FaultRule,
+    fault_rule::{Action, Rule},
 };
+use stead_core::ClusterName;
+use stead_spec::faults::{Fault, PREPARATION, Timing};
 
 /// What one call has added to the list.
 #[derive(Default)]

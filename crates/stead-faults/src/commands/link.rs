@@ -7,12 +7,10 @@ use stead_cluster::{
     error::RequestError,
     state::faults::{FaultList, now_us},
 };
-use stead_model::{
-    ClusterName,
-    cluster::FaultRule,
-    faults::{Change, Fault, Faults, Timing, WireFaults},
-};
+use stead_cluster_file::FaultRule;
+use stead_core::ClusterName;
 use stead_network::faults::WiresState;
+use stead_spec::faults::{Change, Fault, Faults, Timing, WireFaults};
 
 /// A change to the faults that a link has until it is healed.
 #[derive(Debug)]

@@ -25,12 +25,10 @@ use stead_cluster::{
     error::{FaultProblem, NotUp, RequestError},
     state::faults::Seen,
 };
-use stead_model::{
-    ClusterName, KeyError, Topology,
-    cluster::Targets,
-    faults::{Fault, Timing},
-};
+use stead_cluster_file::{Targets, Topology};
+use stead_core::{ClusterName, KeyError};
 use stead_network::faults::WiresState;
+use stead_spec::faults::{Fault, Timing};
 
 /// A cluster that can have faults, without its lock.
 struct Subject {

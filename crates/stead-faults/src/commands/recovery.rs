@@ -15,8 +15,9 @@ use stead_cluster::{
         observed::ObservedNode,
     },
 };
-use stead_model::{NodeName, agent::EngineState};
+use stead_core::NodeName;
 use stead_os::poll::Poller;
+use stead_spec::agent::EngineState;
 
 /// An election takes a few seconds, and a member is online with its next heartbeat, which takes up to ten more.
 const TIMEOUT: Duration = Duration::from_secs(60);

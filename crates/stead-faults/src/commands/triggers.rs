@@ -3,10 +3,10 @@
 use crate::{ListedFault, controller::Controller, request::request, store};
 use std::time::Duration;
 use stead_cluster::{ClusterError, Host, access::remote, state::faults::now_us};
-use stead_model::{
-    ClusterName, NodeName,
+use stead_core::{ClusterName, NodeName};
+use stead_spec::{
+    Backend,
     agent::{FaultOutcome, FaultRequest},
-    cluster::Backend,
 };
 
 /// The moment that a triggered fault has waited for.

@@ -19,16 +19,16 @@ use rebuild::COPY_OF;
 use record::{Lag, Record, Version};
 use serde::Serialize;
 use std::{cell::Cell, collections::BTreeMap, fmt, path::Path, str::FromStr};
+use stead_core::{
+    Failure, FailureKind,
+    format::{self, FormatError, Stored},
+    instance::{CHANNEL, REBUILD},
+};
 use stead_incus::{
     Client, Error, Scope,
     client::CopySource,
     requests::instances::Detail,
     types::{Config, Image, Instance, InstanceKind},
-};
-use stead_model::{
-    Failure, FailureKind, format,
-    format::{FormatError, Stored},
-    instance::{CHANNEL, REBUILD},
 };
 use stead_placement::snapshot::InstanceId;
 

@@ -5,7 +5,7 @@
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use stead_model::format::{Format, Stored};
+use stead_core::format::{Format, Stored};
 
 /// Number of versions to keep. Each adds 100 bytes to the server configuration, which every client reads.
 const MAX_VERSIONS: usize = 30;

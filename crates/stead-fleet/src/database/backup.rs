@@ -30,12 +30,12 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_files::Durability;
-use stead_incus::Client;
-use stead_model::{
+use stead_core::{
     Failure, FailureKind,
     format::{Format, Stored},
 };
+use stead_files::Durability;
+use stead_incus::Client;
 use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
 

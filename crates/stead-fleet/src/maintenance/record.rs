@@ -6,11 +6,8 @@
 use crate::instance::{id_of, temporary::is_temporary, uuid_of};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use stead_core::format::{self, Format, FormatError, Stored};
 use stead_incus::types::{Instance, Member, MemberPut};
-use stead_model::{
-    format,
-    format::{Format, FormatError, Stored},
-};
 use stead_placement::snapshot::InstanceId;
 
 /// The member configuration key that holds the record.

@@ -16,7 +16,7 @@ use crate::{
 };
 use jiff::Zoned;
 use std::path::Path;
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 use stead_placement::snapshot::{Constraint, InstanceId, MemberName};
 
 /// What the user asks for.

@@ -22,12 +22,12 @@ use std::{
     path::Path,
     time::{Duration, SystemTime},
 };
+use stead_core::{Failure, FailureKind};
 use stead_incus::{
     Client, Error, Feature,
     quorum::{KnownMember, MemberList, NoQuorum, with_quorum_check},
     types::{Instance, Member, MemberState, Resources, Server},
 };
-use stead_model::{Failure, FailureKind};
 use stead_os::poll::Poller;
 use tokio::time::sleep;
 use usage::Usage;

@@ -125,6 +125,6 @@ fn name_of(code: &str, names: &[&str]) -> String {
 mod tests {
     #[test]
     fn the_sign_of_terraform_is_read() {
-        assert!(super::KEY_FILTER.contains(&format!("OR key = '{}'", stead_model::instance::TERRAFORM)));
+        assert!(super::KEY_FILTER.contains(&format!("OR key = '{}'", stead_core::instance::TERRAFORM)));
     }
 }

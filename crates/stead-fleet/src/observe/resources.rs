@@ -5,6 +5,7 @@
 use crate::instance::{project_of, project_or_default};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use stead_core::instance::{EVACUATE, UNPROTECTED_MOVE, is_true};
 use stead_incus::{
     Client, Error, Feature, Scope,
     mobility::{MoveRules, is_dependent},
@@ -12,7 +13,6 @@ use stead_incus::{
     types::{Devices, Instance, Member, Network, Project, StoragePool, Volume},
 };
 use stead_instance::protection::Storage;
-use stead_model::instance::{EVACUATE, UNPROTECTED_MOVE, is_true};
 use stead_placement::snapshot::{Constraint, MemberName, PoolName};
 
 /// Number of requests in flight.

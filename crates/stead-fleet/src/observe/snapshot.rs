@@ -12,8 +12,8 @@ use crate::{
     sysctl::requirements::Requirements,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use stead_core::instance::{DOMAIN, EVACUATE, Evacuation, TERRAFORM};
 use stead_incus::types::{Config, Devices, Instance as EngineInstance, Member as EngineMember};
-use stead_model::instance::{DOMAIN, EVACUATE, Evacuation, TERRAFORM};
 use stead_placement::snapshot::{
     Amounts, Constraint, Instance, InstanceId, InstanceKind, MAX_AMOUNT, Member, MemberName, MemberState,
     Migration, PoolName, Schedulable, Snapshot, Workload,

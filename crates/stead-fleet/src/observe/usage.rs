@@ -16,9 +16,9 @@ use std::{
     path::Path,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
+use stead_core::format::{NewerFormat, Plain};
 use stead_files::Durability;
 use stead_incus::{Client, types::Instance};
-use stead_model::format::{NewerFormat, Plain};
 use stead_placement::{
     policy::{Policy, Unlimited},
     snapshot::InstanceId,

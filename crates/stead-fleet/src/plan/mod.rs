@@ -23,9 +23,9 @@ use crate::{
     sysctl::Kernels,
 };
 use std::collections::{BTreeSet, HashMap};
+use stead_core::{Failure, FailureKind};
 use stead_incus::{Client, Error};
 use stead_instance::protection::Access;
-use stead_model::{Failure, FailureKind};
 use stead_placement::{
     Objective, Plan, Policy, Snapshot, check_for,
     plan::Violation,

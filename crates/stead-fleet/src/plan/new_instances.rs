@@ -12,12 +12,12 @@ use crate::{
     sysctl,
 };
 use std::{collections::BTreeMap, path::Path};
+use stead_core::{Failure, FailureKind};
 use stead_incus::{
     Client,
     requests::instances::{InstanceSource, NewInstance},
     types::{Config, Devices, InstanceKind as EngineKind, Profile},
 };
-use stead_model::{Failure, FailureKind};
 use stead_placement::{
     Policy,
     place::Placement,
@@ -238,7 +238,7 @@ fn expanded(profiles: &[Profile], options: &LaunchOptions) -> (Config, Devices) 
     }
     config.extend(options.config.clone());
     if let Some(group) = &options.cluster_group {
-        config.insert(stead_model::instance::CLUSTER_GROUP.to_owned(), group.clone());
+        config.insert(stead_core::instance::CLUSTER_GROUP.to_owned(), group.clone());
     }
     for (name, settings) in &options.devices {
         devices.entry(name.clone()).or_default().extend(settings.clone());

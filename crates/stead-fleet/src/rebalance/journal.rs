@@ -17,11 +17,11 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
-pub use stead_instance::mover::PendingRestart;
-use stead_model::{
-    Failure, format,
-    format::{Format, FormatError, Stored},
+use stead_core::{
+    Failure,
+    format::{self, Format, FormatError, Stored},
 };
+pub use stead_instance::mover::PendingRestart;
 use stead_os::{PathContext, PathError};
 use stead_placement::{
     plan::{Move, Plan},

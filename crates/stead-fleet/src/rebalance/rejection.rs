@@ -10,7 +10,7 @@ use crate::{
     instance::temporary::{COPY_PREFIX, LXD_MOVE_PREFIX},
     scriptlet::installed::{Installed, is_rejection},
 };
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 use stead_placement::{
     plan::Move,
     snapshot::{Constraint, PoolName},

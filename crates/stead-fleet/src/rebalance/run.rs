@@ -17,13 +17,13 @@ use crate::{
 };
 use jiff::Zoned;
 use std::{path::Path, time::Duration};
-use stead_incus::{Client, Error, Scope, requests::instances::Detail};
-use stead_instance::mover::saved_settings;
-use stead_model::{
+use stead_core::{
     Failure, FailureKind,
     format::{FormatError, NewerFormat},
     instance::IDENTITY,
 };
+use stead_incus::{Client, Error, Scope, requests::instances::Detail};
+use stead_instance::mover::saved_settings;
 use stead_placement::{Plan, Policy, plan::Move, snapshot::InstanceId};
 use tokio::sync::watch;
 

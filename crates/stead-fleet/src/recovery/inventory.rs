@@ -30,8 +30,8 @@ const CUSTOM_VOLUME: &str = "2";
 const MEMBER_CREATED: &str = "0";
 /// Settings that restrict an instance, or the instances of a project, to cluster groups.
 const GROUP_KEYS: [&str; 3] = [
-    stead_model::instance::CLUSTER_GROUP,
-    stead_model::instance::SAVED_CLUSTER_GROUP,
+    stead_core::instance::CLUSTER_GROUP,
+    stead_core::instance::SAVED_CLUSTER_GROUP,
     "restricted.cluster.groups",
 ];
 

@@ -34,7 +34,7 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Time within which a leader notices that it has lost its majority.

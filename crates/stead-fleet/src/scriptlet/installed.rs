@@ -9,11 +9,11 @@ use super::KEY;
 use crate::instance::id_of;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use stead_core::text::excerpt;
 use stead_incus::{
     Client, Dialect, Error, Feature, Request,
     types::{Config, Devices, Instance},
 };
-use stead_model::text::excerpt;
 use stead_placement::{
     scriptlet::HEAD,
     snapshot::{Constraint, InstanceId},

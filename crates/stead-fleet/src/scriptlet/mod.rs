@@ -9,8 +9,8 @@ use crate::{
     observe::{FactsError, snapshot::snapshot},
     request::{RequestError, request_failed},
 };
+use stead_core::{Failure, FailureKind};
 use stead_incus::{Client, Error, Feature, types::Config};
-use stead_model::{Failure, FailureKind};
 use stead_placement::{Policy, scriptlet, scriptlet::View};
 
 /// The server configuration key that holds the scriptlet.

@@ -9,12 +9,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
 };
-use stead_incus::types::Member;
-use stead_model::{
-    format,
-    format::{Format, FormatError, Stored},
+use stead_core::{
+    format::{self, Format, FormatError, Stored},
     sysctl::{AppliedSysctl, MODULES_FILE, SYSCTL_FILE, is_managed, parse_modules, parse_parameters},
 };
+use stead_incus::types::Member;
 use stead_placement::snapshot::Constraint;
 
 /// The member configuration key that caches [`Kernel::fixed_limits`] for clients without shell access to the member.

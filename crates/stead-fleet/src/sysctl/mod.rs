@@ -23,13 +23,13 @@ use kernel::{Kernel, Query, RECORD_KEY};
 use plan::{MemberPlan, Plan, Step};
 use requirements::{ClusterRequirements, Refusal, Requirements};
 use std::collections::BTreeMap;
+use stead_core::{
+    Failure, FailureKind,
+    format::{FormatError, NewerFormat},
+};
 use stead_incus::{
     Client, Error, Scope, requests,
     types::{Instance, Member, Profile, Project},
-};
-use stead_model::{
-    Failure, FailureKind,
-    format::{FormatError, NewerFormat},
 };
 use stead_placement::snapshot::{Constraint, MemberName, Workload};
 

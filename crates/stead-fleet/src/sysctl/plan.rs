@@ -7,7 +7,7 @@ use super::{
 use crate::shell::quote;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_model::sysctl::{AppliedSysctl, format_modules, format_parameters};
+use stead_core::sysctl::{AppliedSysctl, format_modules, format_parameters};
 
 /// How a sysctl or module compares with its requirement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
     use crate::sysctl::kernel::Parameter;
     use proptest::prelude::*;
-    use stead_model::sysctl::{parse_modules, parse_parameters};
+    use stead_core::sysctl::{parse_modules, parse_parameters};
 
     /// Simulates the effect of `steps` on a kernel.
     fn after(kernel: &Kernel, steps: &[Step]) -> Kernel {

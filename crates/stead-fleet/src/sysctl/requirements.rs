@@ -7,11 +7,11 @@ use std::{
     fmt,
     str::FromStr,
 };
-use stead_incus::types::Config;
-use stead_model::{
+use stead_core::{
     instance::{MODULE, SYSCTL},
-    recipe::is_sysctl,
+    sysctl::is_sysctl,
 };
+use stead_incus::types::Config;
 
 /// Maximum count of numbers in one sysctl value. Real sysctls have at most four.
 const MAX_NUMBERS: usize = 16;

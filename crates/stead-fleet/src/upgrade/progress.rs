@@ -7,8 +7,8 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::format::Stored;
 use stead_files::{Durability, Lock};
-use stead_model::format::Stored;
 use stead_os::{PathContext, PathError};
 
 #[derive(Debug)]

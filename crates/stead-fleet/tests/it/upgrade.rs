@@ -10,6 +10,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
+use stead_core::instance::UNPROTECTED_MOVE;
 use stead_fleet::{
     health::{ApiState, Health, Level, MemberHealth, Quorum, Role},
     maintenance::evacuation,
@@ -21,7 +22,6 @@ use stead_fleet::{
     },
 };
 use stead_incus::Client;
-use stead_model::instance::UNPROTECTED_MOVE;
 use stead_placement::{Policy, snapshot::MemberName};
 use stead_testkit::{
     fake::{Fake, Fault},

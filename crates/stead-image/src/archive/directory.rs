@@ -17,7 +17,7 @@ use std::{
     os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::Path,
 };
-use stead_model::Digest;
+use stead_core::Digest;
 
 /// A callback that receives an entry and its contents.
 pub type Visitor<'a> = dyn FnMut(Entry, &mut dyn Read) -> Result<()> + 'a;

@@ -16,8 +16,8 @@ use std::{
     sync::LazyLock,
     thread,
 };
-use stead_model::Artifact;
 use stead_os::Program;
+use stead_spec::Artifact;
 
 /// The timestamp of every file in an image: 2025-01-01T00:00:00Z. It is not zero, because some programs treat zero as
 /// unset.

@@ -21,15 +21,13 @@ use std::{
     os::unix::fs::FileExt,
     path::Path,
 };
+use stead_core::{Bytes, Digest};
 use stead_files::partial::PartialFile;
-use stead_model::{
-    Bytes, Digest,
-    metal::{BootChoice, Partition, Slot},
-};
 use stead_os::{
     gpt,
     gpt::{Guid, SectorSize, Table},
 };
+use stead_spec::metal::{BootChoice, Partition, Slot};
 
 /// Partition alignment in bytes. It is a multiple of the physical block size of any drive.
 const ALIGNMENT: u64 = 1 << 20;

@@ -62,7 +62,7 @@ fn fill(bytes: &mut [u8], params: Params, files: &[(&str, &[u8])]) -> io::Result
 mod tests {
     use super::*;
     use std::io::Read;
-    use stead_model::metal::BootChoice;
+    use stead_spec::metal::BootChoice;
 
     #[test]
     fn output_is_readable_and_reproducible() {
@@ -95,7 +95,7 @@ mod tests {
             label: *b"STEAD-STATE",
             id: 7,
         };
-        let block = BootChoice::mark_good(stead_model::metal::Slot::A).to_block();
+        let block = BootChoice::mark_good(stead_spec::metal::Slot::A).to_block();
         let image = filesystem(params, &[(BootChoice::FILE, &block)]).unwrap();
         let at = BootChoice::find(&image).unwrap();
         assert_eq!(image[at..at + block.len()], block);

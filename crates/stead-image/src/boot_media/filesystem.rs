@@ -7,8 +7,9 @@ use crate::{
     tools::UNSHARE,
 };
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
-use stead_model::{Bytes, manifest::InstanceImage};
+use stead_core::Bytes;
 use stead_os::{Output, Program};
+use stead_spec::manifest::InstanceImage;
 
 /// The free space that a filesystem of the default size has at least.
 const SPARE_BYTES: u64 = 256 << 20;

@@ -13,7 +13,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_model::metal::{BootChoice, ImageContents, Partition, Slot};
+use stead_spec::metal::{BootChoice, ImageContents, Partition, Slot};
 
 const MKIMAGE: Tool = Tool { name: "grub-mkimage", package: "grub-common" };
 const FOR_BIOS: PackageDir = PackageDir { dir: "usr/lib/grub/i386-pc", package: "grub-pc-bin" };
@@ -156,7 +156,7 @@ pub(super) fn for_uefi(secure_boot: bool) -> Result<Vec<(&'static str, Vec<u8>)>
 }
 
 /// Returns the grub.cfg for a disk, which selects the A/B slot to boot. `id` is the disk ID used in
-/// [`stead_model::metal::ImageLocation::Disk`].
+/// [`stead_spec::metal::ImageLocation::Disk`].
 pub(super) fn disk_config(id: &str, arguments: &str) -> String {
     let (state, a, b) =
         (Partition::State.number(), Slot::A.partition().number(), Slot::B.partition().number());
@@ -227,7 +227,7 @@ pub(super) fn check_arguments(arguments: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::metal::ImageLocation;
+    use stead_spec::metal::ImageLocation;
 
     /// The expected bytes are those that `grub-bios-setup` writes.
     #[test]

@@ -16,9 +16,9 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
-use stead_model::metal::ImageContents;
 use stead_os::Program;
 use stead_os::gpt::SectorSize;
+use stead_spec::metal::ImageContents;
 
 const XORRISO: Tool = Tool { name: "xorriso", package: "xorriso" };
 /// Size of the EFI boot filesystem. The El Torito catalog can describe at most 32 MiB.

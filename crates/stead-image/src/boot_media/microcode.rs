@@ -10,7 +10,7 @@ use crate::{
     store::Store,
 };
 use std::{collections::BTreeMap, fs, path::PathBuf};
-use stead_model::{Manifest, manifest::Artifact};
+use stead_spec::{Manifest, manifest::Artifact};
 
 /// The Debian package of each CPU vendor, its directory, and the file that the kernel reads.
 const VENDORS: [(&str, &str, &str); 2] = [

@@ -31,8 +31,9 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Digest, ImageName, Manifest,
+use stead_core::{Digest, ImageName};
+use stead_spec::{
+    Manifest,
     manifest::Artifact,
     metal::{ImageContents, check, cmdline},
     node::{LAYER_KEY_LENGTH, LAYER_KEYS, NodeRevision, NodeSpec, VmBoot},
@@ -218,7 +219,7 @@ fn bare_metal_initrd(store: &Store, manifest: &Manifest) -> Result<Artifact> {
 }
 
 /// Size limit for a node spec file.
-const MAX_FILE_BYTES: u64 = stead_model::text::MAX_TEXT_BYTES as u64;
+const MAX_FILE_BYTES: u64 = stead_core::text::MAX_TEXT_BYTES as u64;
 
 /// Reads and validates a node spec. Also returns the spec packed as a tar, which is the format used on a spec drive, in
 /// the spec partition and in an initrd.

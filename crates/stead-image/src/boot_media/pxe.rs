@@ -17,7 +17,7 @@ use std::{
     path::Path,
 };
 use stead_files::partial::PartialFile;
-use stead_model::{
+use stead_spec::{
     metal::{ImageContents, ImageLocation, Lease, cmdline},
     node::LAYER_KEYS,
 };

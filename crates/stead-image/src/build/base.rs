@@ -22,10 +22,8 @@ use std::{
     io::{BufWriter, Read},
     path::Path,
 };
-use stead_model::{
-    Digest,
-    recipe::{Base, Debian, RecipeKind},
-};
+use stead_core::Digest;
+use stead_spec::recipe::{Base, Debian, RecipeKind};
 
 impl Builder<'_> {
     pub(super) fn base(&self) -> Result<BaseParts> {

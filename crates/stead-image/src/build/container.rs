@@ -9,7 +9,8 @@ use crate::{
     store::{Scratch, Store, space},
 };
 use serde::{Deserialize, Serialize};
-use stead_model::{Architecture, Digest, Recipe, manifest::ContainerImage};
+use stead_core::{Architecture, Digest};
+use stead_spec::{Recipe, manifest::ContainerImage};
 
 /// The cached result of packing a container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,11 +14,11 @@ use crate::{
 };
 use serde_json::json;
 use std::path::{Path, PathBuf};
-use stead_model::{
-    Architecture, ImageName,
-    compose::NodeImage,
+use stead_core::{Architecture, ImageName};
+use stead_spec::{
     manifest::ContainerImage,
     oci::{ImageSource, Reference},
+    program::NodeImage,
 };
 
 /// How much of a repository's name a node image's name has.

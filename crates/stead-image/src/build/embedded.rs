@@ -11,7 +11,8 @@ use crate::{
     store::{Store, artifacts, stored_name},
 };
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _};
-use stead_model::{Architecture, Digest, ImageName, Manifest, manifest::Artifact};
+use stead_core::{Architecture, Digest, ImageName};
+use stead_spec::{Manifest, manifest::Artifact};
 
 /// The default store path, without the leading slash.
 const STORE: &str = "var/lib/stead/images";

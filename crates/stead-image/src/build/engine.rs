@@ -13,8 +13,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
-use stead_model::{
-    EngineFacts, Recipe,
+use stead_core::EngineFacts;
+use stead_spec::{
+    Recipe,
     kubernetes::MODULE,
     programs::{
         image_path,

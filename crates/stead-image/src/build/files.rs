@@ -13,7 +13,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::{
+use stead_spec::{
     Recipe,
     node::SYSTEM_SPEC_PATH,
     recipe::{Base, File, RecipeKind},
@@ -139,7 +139,7 @@ pub fn tree(recipe: &Recipe, dir: &Path) -> Result<Source> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::Failure;
+    use stead_core::Failure;
 
     #[test]
     fn recipe_files_become_entries() {

@@ -24,8 +24,8 @@ use crate::{
     tools::Canceller,
 };
 use std::path::Path;
-use stead_model::{
-    Architecture, Digest,
+use stead_core::{Architecture, Digest};
+use stead_spec::{
     manifest::{ContainerImage, FlatArtifact, Layer},
     oci::{IMPORT_DIR, ImageSource},
 };

@@ -15,7 +15,8 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{fs::File, io, io::BufWriter};
-use stead_model::{Architecture, Digest, Recipe, manifest::InstanceImage, recipe::Base};
+use stead_core::{Architecture, Digest};
+use stead_spec::{Recipe, manifest::InstanceImage, recipe::Base};
 
 /// The cached result of packing an instance image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

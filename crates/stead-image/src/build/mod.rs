@@ -49,11 +49,11 @@ use std::{
     thread,
     time::Instant,
 };
-use stead_model::{
-    Architecture, Artifact, Bytes, Digest, Failure, ImageName, Manifest, Recipe,
+use stead_core::{Architecture, Bytes, Digest, Failure, ImageName};
+use stead_spec::{
+    Artifact, Manifest, Recipe,
     manifest::{Boot, FlatArtifact, Layer},
-    recipe,
-    recipe::{Base, RecipeKind},
+    recipe::{self, Base, RecipeKind},
 };
 
 /// Nice value for the steps that run concurrently with the base step.

@@ -9,8 +9,9 @@ use crate::{
     transfer::{Cause, Event, pull_layout, restricting_policy},
 };
 use std::path::Path;
-use stead_model::{Architecture, Failure, oci::Reference};
+use stead_core::{Architecture, Failure};
 use stead_os::command::find;
+use stead_spec::oci::Reference;
 
 /// Replaces the hints that name options of `stead image pull`.
 const TLS_HINT: &str = "put the registry's ca.crt, or client.cert and client.key, in ~/.config/containers/certs.d/HOST[:PORT]/; \

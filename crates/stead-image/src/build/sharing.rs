@@ -9,7 +9,8 @@ use crate::{
     },
     store::stored_name,
 };
-use stead_model::{Architecture, ImageName, Manifest};
+use stead_core::{Architecture, ImageName};
+use stead_spec::Manifest;
 
 /// Shares an image if this release's built-in recipe of the same name, and the same files, have built it. A name proves
 /// nothing, because any recipe can have it.

@@ -12,7 +12,8 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_model::{Architecture, recipe::Debian};
+use stead_core::Architecture;
+use stead_spec::recipe::Debian;
 
 /// A Debian archive, with apt's package lists and configuration in a private directory.
 #[derive(Debug)]

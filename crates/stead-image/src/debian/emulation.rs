@@ -13,7 +13,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     process::{Command, Stdio},
 };
-use stead_model::Architecture;
+use stead_core::Architecture;
 use stead_os::command::Program;
 
 const HANDLERS: &str = "/proc/sys/fs/binfmt_misc";

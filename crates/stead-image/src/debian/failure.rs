@@ -1,7 +1,7 @@
 //! Finds the cause of a failure in the log of mmdebstrap or apt.
 
 use crate::{error::ImageError, tools::MMDEBSTRAP};
-use stead_model::recipe::Debian;
+use stead_spec::recipe::Debian;
 
 /// Returns the error for a failed mmdebstrap. Its command line and most of its log say nothing about the cause.
 pub(super) fn failure(status: impl ToString, log: &str, debian: &Debian) -> ImageError {
@@ -107,7 +107,7 @@ pub(super) fn classify_error(error: ImageError, debian: &Debian) -> ImageError {
 mod tests {
     use super::*;
     use crate::debian::tests::debian;
-    use stead_model::Failure;
+    use stead_core::Failure;
 
     #[test]
     fn a_failure_of_tar_keeps_its_reason() {

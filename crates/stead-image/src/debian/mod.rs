@@ -29,8 +29,9 @@ use std::{
     path::Path,
     thread,
 };
-use stead_model::{Architecture, recipe::Debian};
+use stead_core::Architecture;
 use stead_os::Program;
+use stead_spec::recipe::Debian;
 
 /// Documentation, translations and similar files that a node does not need.
 const EXCLUDED_DIRS: [&str; 6] = [
@@ -346,7 +347,7 @@ pub fn installed(status: &str) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::Failure;
+    use stead_core::Failure;
 
     #[test]
     fn package_from_another_suite_adds_its_source() {

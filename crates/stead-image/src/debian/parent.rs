@@ -2,8 +2,8 @@
 
 use crate::error::{IoContext, Result};
 use std::{fs, fs::File, os::unix::fs::PermissionsExt, path::Path};
-use stead_model::recipe::RecipeKind;
 use stead_os::Program;
+use stead_spec::recipe::RecipeKind;
 
 /// The name of the base in the temporary directory.
 const FILE: &str = "parent";

@@ -21,7 +21,7 @@ use std::{
     path::Path,
     process::ChildStdout,
 };
-use stead_model::{Bytes, Digest};
+use stead_core::{Bytes, Digest};
 use stead_os::Program;
 
 /// Size limit for a download. A full Kubernetes release is about 0.5 GiB.

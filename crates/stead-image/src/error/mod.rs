@@ -13,7 +13,7 @@ pub use self::{
 };
 
 use std::{io, path::PathBuf};
-use stead_model::{Architecture, Bytes, Failure, FailureKind, ImageName, SpecError};
+use stead_core::{Architecture, Bytes, Failure, FailureKind, ImageName, SpecError};
 use stead_os::CommandError;
 
 /// An error from an image build or a store operation.
@@ -148,9 +148,9 @@ pub enum ImageError {
     #[error("cannot read image {}", .image.short())]
     Newer {
         /// Digest of the image's manifest.
-        image: stead_model::Digest,
+        image: stead_core::Digest,
         #[source]
-        source: stead_model::format::NewerFormat,
+        source: stead_core::format::NewerFormat,
     },
     /// The manifest that an image name points to is missing or corrupt.
     #[error("cannot read the manifest of image \"{name}\"")]

@@ -39,7 +39,7 @@ use std::{
     process::Command,
     thread,
 };
-use stead_model::{Digest, Failure};
+use stead_core::{Digest, Failure};
 use stead_os::{Program, command::find};
 
 /// The config fragment that every Stead kernel starts from.
@@ -432,7 +432,7 @@ impl Draft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::recipe::Debian;
+    use stead_spec::recipe::Debian;
 
     #[test]
     fn fragments_override_minimal() {

@@ -23,7 +23,7 @@ use std::{
     },
     path::{Path, PathBuf},
 };
-use stead_model::Digest;
+use stead_core::Digest;
 use stead_os::Program;
 
 const GIT: Tool = Tool { name: "git", package: "git" };

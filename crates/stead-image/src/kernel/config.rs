@@ -4,8 +4,8 @@
 
 use crate::{archive::compression::decompressed, kernel::bzimage};
 use std::{collections::BTreeMap, fmt, fmt::Display, io, io::Read};
+use stead_core::{Failure, FailureKind};
 use stead_files::input;
-use stead_model::{Failure, FailureKind};
 
 const PREFIX: &str = "CONFIG_";
 /// With `CONFIG_IKCONFIG`, the kernel embeds its gzipped configuration between these markers (`kernel/configs.c`).

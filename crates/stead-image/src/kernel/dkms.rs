@@ -12,7 +12,8 @@ use crate::{
     store::{Scratch, space},
 };
 use std::{fs, io, path::Path};
-use stead_model::{Architecture, recipe::Debian};
+use stead_core::Architecture;
+use stead_spec::recipe::Debian;
 
 /// Temporary disk space in bytes for the compiler, the headers and the object files.
 const SPACE_NEEDED: u64 = 3 << 30;

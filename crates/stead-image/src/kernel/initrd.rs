@@ -16,7 +16,7 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
-use stead_model::drivers::Drivers;
+use stead_spec::drivers::Drivers;
 
 /// Modules that a VM node needs to find its drives and mount its layers. Each may be built into the kernel instead.
 pub const REQUIRED: [&str; 6] = ["virtio_pci", "virtio_blk", "virtio_net", "squashfs", "overlay", "loop"];

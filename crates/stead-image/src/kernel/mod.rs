@@ -32,8 +32,9 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{fs, io, io::Read, path::Path, process::Stdio};
-use stead_model::{
-    Architecture, Artifact, Digest, Manifest,
+use stead_core::{Architecture, Digest};
+use stead_spec::{
+    Artifact, Manifest,
     manifest::{FlatArtifact, Layer},
     recipe::Debian,
 };

@@ -13,8 +13,8 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+use stead_core::Digest;
 use stead_files::input;
-use stead_model::Digest;
 use stead_os::{Program, command::output_tail};
 
 pub(super) const PATCH: Tool = Tool { name: "patch", package: "patch" };
@@ -163,7 +163,7 @@ fn problems(output: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::Failure;
+    use stead_core::Failure;
 
     #[test]
     fn directories_are_read_in_series_or_name_order() {

@@ -24,8 +24,9 @@ use std::{
     process::Stdio,
     sync::Arc,
 };
-use stead_model::{
-    Artifact, Digest, Recipe,
+use stead_core::Digest;
+use stead_spec::{
+    Artifact, Recipe,
     kernel_source::KernelSource,
     recipe::{Base, Debian},
 };

@@ -22,12 +22,13 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
-use stead_model::{
-    Architecture, GoVersion,
+use stead_core::Architecture;
+use stead_os::Program;
+use stead_spec::{
+    GoVersion,
     kubernetes::MODULE,
     programs::kubernetes::{ALL, KubernetesVersion},
 };
-use stead_os::Program;
 
 /// The build tags of upstream's `hack/lib/golang.sh`.
 const TAGS: &str = "-tags=selinux,notest,grpcnotrace";

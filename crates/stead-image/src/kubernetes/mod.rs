@@ -27,7 +27,8 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
-use stead_model::{Architecture, Digest, programs::kubernetes::KubernetesVersion};
+use stead_core::{Architecture, Digest};
+use stead_spec::programs::kubernetes::KubernetesVersion;
 
 /// The directory of the binaries in a layer.
 const BIN: &str = "usr/bin";

@@ -23,7 +23,8 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
-use stead_model::{Digest, programs::kubernetes::ALL};
+use stead_core::Digest;
+use stead_spec::programs::kubernetes::ALL;
 
 /// The path on a node of the script that replaces binaries. Its header describes its commands.
 pub const SCRIPT_PATH: &str = "/usr/lib/stead/own-binaries/replace";

@@ -5,8 +5,9 @@
 
 use super::release;
 use crate::{builtin, error::Result, programs::gomod, store::Store, tools::Canceller};
-use stead_model::{
-    Architecture, Recipe,
+use stead_core::Architecture;
+use stead_spec::{
+    Recipe,
     oci::ImageSource,
     programs::{
         Pick, Programs,
@@ -123,8 +124,7 @@ fn downloads(recipe: &Recipe, mirror: &Mirror) -> Vec<(Programs, String)> {
             members,
             ..source.clone()
         };
-        if let Some(version) =
-            versions.get(stead_model::kubernetes::MODULE).and_then(|text| text.parse().ok())
+        if let Some(version) = versions.get(stead_spec::kubernetes::MODULE).and_then(|text| text.parse().ok())
         {
             for name in ALL.into_iter().filter(|name| installs(name)) {
                 let url = mirror.url(&version, Architecture::HOST, name);

@@ -20,10 +20,8 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Architecture, Digest,
-    programs::kubernetes::{ALL, KubernetesVersion, Mirror},
-};
+use stead_core::{Architecture, Digest};
+use stead_spec::programs::kubernetes::{ALL, KubernetesVersion, Mirror};
 
 const STEP: &str = "kubernetes";
 /// Size limit for a checksum file.

@@ -17,12 +17,10 @@ use std::{
     io::{BufRead, Read, Write},
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Digest,
-    programs::{
-        image_path,
-        kubernetes::{ALL, KubernetesVersion, MAX_VERSION_BYTES},
-    },
+use stead_core::Digest;
+use stead_spec::programs::{
+    image_path,
+    kubernetes::{ALL, KubernetesVersion, MAX_VERSION_BYTES},
 };
 
 /// Listed together with the Kubernetes programs, because `bootstrap: kubeadm` needs it. Its version is not read.

@@ -21,7 +21,8 @@ use std::{
     io::{BufReader, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
 };
-use stead_model::{Digest, program::ImageSettings, recipe::ContainerConfig};
+use stead_core::Digest;
+use stead_spec::{program::ImageSettings, recipe::ContainerConfig};
 
 /// Size limit for an index, manifest or configuration. The distribution specification requires registries to accept 4
 /// MiB.

@@ -15,7 +15,8 @@ use crate::{
 };
 use serde_json::{Value, json};
 use std::{fs::File, io, io::BufWriter, path::PathBuf};
-use stead_model::{Architecture, Artifact, Bytes, Digest, manifest::ContainerImage, recipe::ContainerConfig};
+use stead_core::{Architecture, Bytes, Digest};
+use stead_spec::{Artifact, manifest::ContainerImage, recipe::ContainerConfig};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";

@@ -28,12 +28,12 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
 };
-use stead_model::{
-    Architecture, Digest,
+use stead_core::{Architecture, Digest};
+use stead_os::Program;
+use stead_spec::{
     manifest::{FlatArtifact, Layer},
     recipe::OverlayOptions,
 };
-use stead_os::Program;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OverlayKind {

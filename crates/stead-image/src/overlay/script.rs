@@ -65,7 +65,7 @@ pub(crate) fn stderr_warning(overlay: &str, stderr: &[u8]) -> Option<String> {
     let (omitted, last) = lines.split_at(lines.len().saturating_sub(max_lines));
     let shown = last.iter().map(|line| line.chars().take(max_characters).collect::<String>());
     let shown: Vec<String> = (!omitted.is_empty()).then(|| "…".to_owned()).into_iter().chain(shown).collect();
-    let shown = stead_model::text::one_line(shown.join("; "));
+    let shown = stead_core::text::one_line(shown.join("; "));
     (!last.is_empty()).then(|| format!("overlay {overlay} may be incomplete; its script printed: {shown}"))
 }
 

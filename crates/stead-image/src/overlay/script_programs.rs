@@ -17,10 +17,8 @@ use std::{
     os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Architecture,
-    programs::{Programs, check_all},
-};
+use stead_core::Architecture;
+use stead_spec::programs::{Programs, check_all};
 
 /// File name suffixes of tar archives. `SINGLES` lists the suffixes of single compressed programs, with the compressor
 /// for each.

@@ -1,6 +1,6 @@
 //! Detects the architecture and interpreter of an executable from its bytes.
 
-use stead_model::Architecture;
+use stead_core::Architecture;
 
 /// The format of an executable file.
 #[derive(Debug, Clone, PartialEq, Eq)]

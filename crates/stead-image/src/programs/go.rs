@@ -27,12 +27,12 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Architecture, Digest,
+use stead_core::{Architecture, Digest};
+use stead_os::Program;
+use stead_spec::{
     programs::{GoSource, Variable},
     recipe::Debian,
 };
-use stead_os::Program;
 
 /// Returns the fixed values of the variables that affect the output.
 pub fn build_variables(architecture: Architecture) -> [(&'static str, &'static str); 12] {

@@ -1,7 +1,7 @@
 //! Reads the Go version and the module versions from a go.mod file. Go itself validates everything else.
 
 use std::collections::{BTreeMap, BTreeSet};
-use stead_model::{
+use stead_spec::{
     GoVersion,
     programs::{VersionOf, VersionPart},
 };

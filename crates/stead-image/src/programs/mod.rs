@@ -33,8 +33,9 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Architecture, Artifact, Digest,
+use stead_core::{Architecture, Digest};
+use stead_spec::{
+    Artifact,
     programs::{Programs, image_path},
     recipe::Debian,
 };
@@ -448,7 +449,7 @@ fn plural(n: usize, what: &str) -> String {
 mod tests {
     use super::*;
     use crate::{digest, testing::Server};
-    use stead_model::Failure;
+    use stead_core::Failure;
     use stead_testkit::stead_test;
 
     fn archive(entries: &[(&str, u32, &str)]) -> Vec<u8> {
@@ -474,7 +475,7 @@ mod tests {
 
     fn source(yaml: &str) -> Programs {
         let text = format!("name: x\nbase: {{tar: b}}\nprograms: [{yaml}]\n");
-        stead_model::Recipe::from_yaml("x.yaml", &text).unwrap().programs.remove(0)
+        stead_spec::Recipe::from_yaml("x.yaml", &text).unwrap().programs.remove(0)
     }
 
     #[stead_test(files, programs("curl"))]

@@ -20,8 +20,9 @@ use std::{
     os::unix::{ffi::OsStrExt, fs::symlink},
     path::Path,
 };
-use stead_model::{Architecture, recipe::Debian};
+use stead_core::Architecture;
 use stead_os::Program;
+use stead_spec::recipe::Debian;
 
 /// The linker flags that the bindings of dqlite and cowsql use, and that Go rejects by default.
 const ALLOWED_LDFLAGS: &str = "(-Wl,-wrap,pthread_create)|(-Wl,-z,now)";

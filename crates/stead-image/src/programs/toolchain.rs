@@ -18,11 +18,12 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
-use stead_model::{Digest, GoVersion, go::MIN_FOR_BUILT_IN_RECIPES as PINNED};
+use stead_core::Digest;
 use stead_os::{
     Program,
     command::{find, find_preferring_user_path},
 };
+use stead_spec::{GoVersion, go::MIN_FOR_BUILT_IN_RECIPES as PINNED};
 
 /// The version, architecture and SHA-256 of each module archive. To update a row, run `go mod download -json
 /// golang.org/toolchain@v0.0.1-goVERSION.linux-ARCH`, which verifies the archive against Go's checksum database, and

@@ -12,7 +12,7 @@ use std::{
     os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_model::ImageName;
+use stead_core::ImageName;
 use stead_os::ignore_missing;
 
 /// The mode of a new blob.

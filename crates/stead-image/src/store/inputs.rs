@@ -18,7 +18,7 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
-use stead_model::Digest;
+use stead_core::Digest;
 
 /// Longer than the timestamp granularity of any common filesystem (2 s on FAT).
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(3);

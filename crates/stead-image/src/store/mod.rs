@@ -39,8 +39,12 @@ use std::{
     os::unix::fs::{MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_model::{Architecture, Artifact, Bytes, Digest, ImageName, Manifest, format, format::FormatError};
+use stead_core::{
+    Architecture, Bytes, Digest, ImageName,
+    format::{self, FormatError},
+};
 use stead_os::mountinfo;
+use stead_spec::{Artifact, Manifest};
 
 /// Size limit for a manifest, name file or cache entry. A typical manifest lists a few hundred packages.
 const MAX_JSON_BYTES: u64 = 16 << 20;

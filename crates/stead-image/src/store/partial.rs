@@ -13,7 +13,8 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::PathBuf,
 };
-use stead_model::{Artifact, Digest};
+use stead_core::Digest;
+use stead_spec::Artifact;
 
 /// The start of a blob, with the hash of its contents so far.
 pub(crate) struct Partial<'a> {
@@ -101,7 +102,7 @@ mod tests {
     fn partial_data_is_resumed_until_gc_removes_it() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        let blob = Artifact { digest: crate::digest::of_bytes(b"abcd"), size: stead_model::Bytes(4) };
+        let blob = Artifact { digest: crate::digest::of_bytes(b"abcd"), size: stead_core::Bytes(4) };
         store.partial(&blob).unwrap().append(b"ab").unwrap();
         assert_eq!(store.gc(&BTreeSet::new()).unwrap().freed.0, 2);
         store.partial(&blob).unwrap().append(b"ab").unwrap();

@@ -2,7 +2,7 @@
 
 use crate::error::{ImageError, IoContext, Result};
 use std::path::Path;
-use stead_model::Bytes;
+use stead_core::Bytes;
 
 /// Bytes to always leave free, because a full disk also breaks other programs.
 const RESERVE: u64 = 64 << 20;
@@ -23,7 +23,7 @@ pub fn check(dir: &Path, needed: u64) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::Failure;
+    use stead_core::Failure;
 
     #[test]
     fn checks_free_space() {

@@ -7,7 +7,7 @@ use crate::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use std::{sync::mpsc, thread, time::Instant};
-use stead_model::Digest;
+use stead_core::Digest;
 
 /// One step of a build plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -26,7 +26,8 @@ use std::{
     io::{Read, Write},
     path::Path,
 };
-use stead_model::{Artifact, Digest, ImageName, oci::Reference};
+use stead_core::{Digest, ImageName};
+use stead_spec::{Artifact, oci::Reference};
 
 const BLOCK_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 256 << 10;
@@ -181,7 +182,7 @@ pub fn import(
     let _shared = store.lock_shared()?;
     let mut staged = Staged { scratch: store.scratch()?, sizes: BTreeMap::new() };
     let index = staged.unpack(archive, origin, progress)?;
-    let image = resolve::resolve(origin, index, stead_model::Architecture::HOST, &mut staged)?;
+    let image = resolve::resolve(origin, index, stead_core::Architecture::HOST, &mut staged)?;
     let name =
         name.or(image.name.as_ref()).cloned().or_else(|| resolve::repository_name(image.reference.as_ref()?));
     let name = name.ok_or_else(|| TransferError::NoName { origin: origin.to_owned() })?;

@@ -12,7 +12,8 @@ use crate::{
 };
 use serde_json::json;
 use std::{collections::BTreeSet, fs};
-use stead_model::{Artifact, Digest, ImageName, Manifest};
+use stead_core::{Digest, ImageName};
+use stead_spec::{Artifact, Manifest};
 
 /// The configuration's media type is this prefix, the version and `+json`.
 pub(super) const CONFIG_PREFIX: &str = "application/vnd.stead.image.config.v";

@@ -2,7 +2,7 @@
 
 use crate::{error::ImageError, oci::registry::RegistryError};
 use std::{io, path::PathBuf};
-use stead_model::{Architecture, Bytes, Digest, Failure, FailureKind, ImageName, format::NewerFormat};
+use stead_core::{Architecture, Bytes, Digest, Failure, FailureKind, ImageName, format::NewerFormat};
 
 pub(super) type Result<T, E = TransferError> = std::result::Result<T, E>;
 

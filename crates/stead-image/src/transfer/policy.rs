@@ -5,7 +5,7 @@ use std::{
     env, fs, iter,
     path::{Path, PathBuf},
 };
-use stead_model::oci::Reference;
+use stead_spec::oci::Reference;
 
 /// Returns the host's policy file if it rejects the image, requires a signature for it, or is invalid.
 pub(crate) fn restricting_policy(reference: &Reference) -> Option<PathBuf> {

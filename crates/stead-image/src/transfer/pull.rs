@@ -16,8 +16,9 @@ use crate::{
     tools::Canceller,
 };
 use std::{fs, path::Path};
+use stead_core::{Architecture, ImageName};
 use stead_http::forward_proxy::Server;
-use stead_model::{Architecture, Artifact, ImageName, oci::Reference};
+use stead_spec::{Artifact, oci::Reference};
 
 /// Pulls an image into the store, and repairs those of its blobs that are damaged there. The image gets `name`, or
 /// else the name that it was built with. The name is set only after every blob has been verified.

@@ -17,7 +17,8 @@ use crate::{
 };
 use serde::Serialize;
 use std::sync::Arc;
-use stead_model::{Artifact, Bytes, Digest, ImageName, oci::Reference};
+use stead_core::{Bytes, Digest, ImageName};
+use stead_spec::{Artifact, oci::Reference};
 
 /// The result of a push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -10,7 +10,8 @@ use crate::{
     store::{Store, space},
 };
 use serde::Serialize;
-use stead_model::{Digest, ImageName, Manifest, format::Stored, recipe::RecipeKind};
+use stead_core::{Digest, ImageName, format::Stored};
+use stead_spec::{Manifest, recipe::RecipeKind};
 
 /// The result of a pull or import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -81,7 +82,7 @@ impl Resolved {
                 let container = writer::write_archive(
                     store,
                     &scratch,
-                    stead_model::Architecture::HOST,
+                    stead_core::Architecture::HOST,
                     manifest,
                     self.config,
                     layers.collect(),

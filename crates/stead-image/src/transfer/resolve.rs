@@ -12,12 +12,11 @@ use crate::{
 };
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
-use stead_model::{
-    Architecture, Artifact, Bytes, Digest, ImageName, Manifest,
+use stead_core::{
+    Architecture, Bytes, Digest, ImageName,
     format::{self, FormatError, NewerFormat},
-    oci::Reference,
-    recipe::RecipeKind,
 };
+use stead_spec::{Artifact, Manifest, oci::Reference, recipe::RecipeKind};
 
 /// Size limit for all blobs of an image together.
 pub(super) const MAX_IMAGE_BYTES: u64 = 64 << 30;

@@ -2,8 +2,8 @@
 
 use crate::container::{Fixture, RECIPE, archive};
 use std::fs;
+use stead_core::{Architecture, Failure, ImageName};
 use stead_image::{BuildRequest, ImageError, Store, build, builtin, builtin_recipe, oci, plan};
-use stead_model::{Architecture, Failure, ImageName};
 use stead_testkit::stead_test;
 
 fn other() -> Architecture {

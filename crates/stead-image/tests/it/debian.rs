@@ -1,8 +1,8 @@
 //! Builds Debian bases from the real mirror. Requires root, mmdebstrap and network access to the mirror.
 
 use std::{fs, path::Path, process::Command};
+use stead_core::Failure;
 use stead_image::{BuildRequest, ImageError, Store, archive::cpio, build, digest, kernel::bzimage};
-use stead_model::Failure;
 use stead_testkit::{
     skip::{Skip, skip},
     stead_test,
@@ -116,7 +116,7 @@ fn assert_no_build_host_traces(base: &Path, files: &Path, dir: &Path) {
     assert_eq!(String::from_utf8_lossy(&found.stdout), "", "these files contain the build host's name");
 
     let json = fs::read_to_string(declared.join("usr/lib/stead/system.json")).unwrap();
-    let system: stead_model::recipe::SystemSpec = serde_json::from_str(&json).unwrap();
+    let system: stead_spec::recipe::SystemSpec = serde_json::from_str(&json).unwrap();
     let steps: Vec<&str> = system.onboot.iter().map(|o| o.name.as_str()).collect();
     assert_eq!(steps, ["ssh-host-keys", "snakeoil-certificate"]);
     // The boot steps need only /dev/null to run in a chroot.

@@ -10,6 +10,7 @@ use std::{
     path::Path,
     process::{Command, Stdio},
 };
+use stead_core::Failure;
 use stead_image::{
     ImageError,
     archive::{
@@ -17,7 +18,6 @@ use stead_image::{
         tarball::{Entry, Kind, TarPolicy, Writer},
     },
 };
-use stead_model::Failure;
 
 /// Paths for files and links. `d` and `e` are usually directories, but a file may replace them.
 const FILES: [&str; 6] = ["a", "b", "c", "d/a", "d/b", "e/a"];

@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 use stead_image::{Store, build::images::build_layer, plan};
-use stead_model::{manifest::Layer, oci::ImageSource};
+use stead_spec::{manifest::Layer, oci::ImageSource};
 use stead_testkit::stead_test;
 
 /// Unpacks the layer and returns its archives, sorted by name.

@@ -2,14 +2,12 @@
 
 use crate::container::Fixture;
 use std::{fs, os::unix::fs::symlink, path::PathBuf, process::Command};
+use stead_core::{Architecture, Failure};
 use stead_image::{
     BuildRequest, ImageError, Store, build, builtin_recipe, digest,
     kubernetes::{BinaryLayer, own, release, versions},
 };
-use stead_model::{
-    Architecture, Failure,
-    programs::kubernetes::{ALL, KubernetesVersion},
-};
+use stead_spec::programs::kubernetes::{ALL, KubernetesVersion};
 use stead_testkit::stead_test;
 
 fn binary(version: &str, contents: &str) -> Vec<u8> {
@@ -189,7 +187,7 @@ fn the_base_image_compiles_only_containerd_and_has_every_container_image() {
     let [base, full] = ["kubernetes-base", "kubernetes-node"].map(|name| builtin_recipe(name).unwrap());
     assert!(matches!(&base.programs[..], [containerd] if full.programs.contains(containerd)));
     assert!(builtin_recipe("toolbox-base").unwrap().programs.is_empty());
-    let names = |recipe: &stead_model::Recipe| -> Vec<String> {
+    let names = |recipe: &stead_spec::Recipe| -> Vec<String> {
         let of_recipe = |file: &str| builtin_recipe(file.trim_end_matches(".yaml"))?.container?.names.pop();
         recipe
             .images

@@ -9,8 +9,9 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
+use stead_core::Failure;
 use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build, plan};
-use stead_model::{Failure, GoVersion};
+use stead_spec::GoVersion;
 use stead_testkit::{
     skip::{Skip, require_programs, skip},
     stead_test,
@@ -348,7 +349,7 @@ fn shipped_recipes_agree_with_their_modules() {
     let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../images");
     let text = fs::read_to_string(images.join("kubernetes/go.mod")).unwrap();
     let module = stead_image::programs::gomod::parse(&text);
-    let needed: GoVersion = stead_model::go::MIN_FOR_BUILT_IN_RECIPES.parse().unwrap();
+    let needed: GoVersion = stead_spec::go::MIN_FOR_BUILT_IN_RECIPES.parse().unwrap();
     for name in ["containerd", "kubernetes", "pause", "toolbox"] {
         let text = fs::read_to_string(images.join(name).join("go.mod")).unwrap();
         assert!(stead_image::programs::gomod::parse(&text).go.unwrap() <= needed, "{name}");

@@ -2,8 +2,8 @@
 
 use crate::container::Fixture;
 use std::{fs, path::Path, process::Command};
+use stead_core::Failure;
 use stead_image::{BuildPlan, BuildRequest, ImageError, Store, build, builtin, builtin_recipe, plan};
-use stead_model::Failure;
 use stead_testkit::stead_test;
 
 /// Returns a directory with an empty root filesystem, a placeholder for stead-node, and a store.

@@ -9,9 +9,10 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
+use stead_core::{Failure, ImageName};
 use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build, digest, overlay, plan};
-use stead_model::{Failure, ImageName, recipe::OverlayOptions};
 use stead_os::chain;
+use stead_spec::recipe::OverlayOptions;
 use stead_testkit::{
     skip::{Skip, skip},
     stead_test,
@@ -40,7 +41,7 @@ fn tar_of(entries: &[(&str, &str)]) -> Vec<u8> {
 }
 
 fn options(path: &str) -> OverlayOptions {
-    stead_model::recipe::OverlaySource::Path(path.into()).options()
+    stead_spec::recipe::OverlaySource::Path(path.into()).options()
 }
 
 /// Lists a squashfs as `path mode uid/gid` lines.
@@ -597,7 +598,7 @@ fn gc_keeps_referenced_blobs() {
     let first = fixture.build(&store);
     fs::write(fixture.path("ovl/two/srv/x"), "TWO\n").unwrap();
     let second = fixture.build(&store);
-    let old = |m: &stead_model::Manifest| m.layers[3].artifact.digest.clone();
+    let old = |m: &stead_spec::Manifest| m.layers[3].artifact.digest.clone();
 
     // Simulate a cluster that still uses the first build.
     let report = store.gc(&BTreeSet::from([first.digest.clone()])).unwrap();

@@ -9,7 +9,7 @@ use crate::{
     requests::instances::Move,
     types::{Config, Instance},
 };
-use stead_model::instance::{CLUSTER_GROUP, SAVED_CLUSTER_GROUP};
+use stead_core::instance::{CLUSTER_GROUP, SAVED_CLUSTER_GROUP};
 
 impl Instance {
     /// Returns the cluster group that an instance with this configuration must stay in.

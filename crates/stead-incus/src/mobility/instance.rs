@@ -2,7 +2,7 @@
 
 use super::{MoveBlocker, MoveRules, OPENNEBULA_REASON, TERRAFORM_REASON};
 use crate::types::{Config, Instance};
-use stead_model::instance::{CLUSTER_GROUP, EVACUATE, Evacuation, PIN, TERRAFORM, is_true, protects};
+use stead_core::instance::{CLUSTER_GROUP, EVACUATE, Evacuation, PIN, TERRAFORM, is_true, protects};
 
 /// The configuration key in which OpenNebula's drivers store the VM document.
 const OPENNEBULA_DOCUMENT: &str = "user.xml";

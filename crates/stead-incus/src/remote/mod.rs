@@ -24,11 +24,11 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
-use stead_files::Durability;
-use stead_model::{
+use stead_core::{
     Failure, FailureKind, RemoteName,
     format::{Format, Stored},
 };
+use stead_files::Durability;
 use stead_os::{PathContext, PathError, chain};
 use time::OffsetDateTime;
 
@@ -144,7 +144,7 @@ impl Failure for RemoteError {
                  member, and pass it to `stead fleet trust NAME --fingerprint`"
                     .into(),
             ),
-            Self::File(error) if stead_model::format::NewerFormat::find(error).is_some() => None,
+            Self::File(error) if stead_core::format::NewerFormat::find(error).is_some() => None,
             Self::File(error) if error.kind() == io::ErrorKind::InvalidData => Some(format!(
                 "restore {} from a backup, or rename it and run `stead fleet trust` with a new token",
                 error.path.display()

@@ -2,7 +2,7 @@
 
 use super::{ADDRESS_TIMEOUT, Remote, RemoteError, Remotes, request_failed};
 use crate::{Client, Error, tls};
-use stead_model::RemoteName;
+use stead_core::RemoteName;
 
 impl Remotes {
     /// Connects to a remote. If the cluster has a new certificate that one of this host's CAs has issued for an address that

@@ -91,7 +91,7 @@ pub struct Project {
 impl Project {
     /// Returns whether a configuration key is true, in any spelling that the engines accept.
     pub fn is(&self, setting: &str) -> bool {
-        stead_model::instance::is_true(self.config.get(setting).map(String::as_str))
+        stead_core::instance::is_true(self.config.get(setting).map(String::as_str))
     }
     /// Returns whether the project's restrictions forbid placing instances on `member`. See `AllowClusterMember` in the
     /// engine's internal/server/project/permissions.go.

@@ -17,13 +17,13 @@ use crate::{
     uuid_of,
     volumes::VolumeError,
 };
+use stead_core::{engine_names::InstanceId, instance::RETURNS_TO};
 use stead_incus::{
     Client, Error,
     requests::cluster::MemberAction,
     should_run::ShouldRun,
     types::{Config, Devices, Instance},
 };
-use stead_model::{engine_names::InstanceId, instance::RETURNS_TO};
 
 /// The key in which the engines record the member that they have evacuated an instance from.
 pub const ORIGIN: &str = "volatile.evacuate.origin";

@@ -8,12 +8,12 @@ use crate::{
     protection::{Access, Storage},
     temporary::belongs_to,
 };
+use stead_core::instance::{GROUP, PIN, protects};
 use stead_incus::{
     Client, Error,
     mobility::MoveRules,
     types::{Instance, Member, Project},
 };
-use stead_model::instance::{GROUP, PIN, protects};
 
 /// Returns the moves that empty `member`. This does not check that they can be protected; see [`check_protection`].
 pub async fn plan(client: &Client, member: &str) -> Result<Vec<Move>, DrainError> {

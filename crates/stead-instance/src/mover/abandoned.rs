@@ -8,8 +8,8 @@ use crate::{
     temporary::{is_abandoned, moved_name, name_of_original},
 };
 use std::collections::BTreeMap;
+use stead_core::engine_names::InstanceId;
 use stead_incus::{Error, Scope, requests::instances::Detail, should_run::ShouldRun, types::Instance};
-use stead_model::engine_names::InstanceId;
 
 /// The traces of one interrupted move.
 #[derive(Debug, Default)]

@@ -9,8 +9,8 @@ use crate::{
     volumes::{Leftover, Transfer, VolumeError, Volumes},
 };
 use jiff::{SignedDuration, Timestamp};
+use stead_core::engine_names::InstanceId;
 use stead_incus::{requests::instances::Move as MoveRequest, should_run::ShouldRun, types::Instance};
-use stead_model::engine_names::InstanceId;
 use stead_os::chain;
 
 /// How far this host's clock may be behind the members' clocks.

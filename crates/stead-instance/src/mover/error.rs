@@ -1,8 +1,8 @@
 //! Why a step of a move has failed. Each message continues a sentence about the instance.
 
 use crate::{protection::Unprotected, temporary::ORIGINAL_PREFIX};
-use stead_model::engine_names::MemberName;
-use stead_model::{format::FormatError, instance::IDENTITY};
+use stead_core::engine_names::MemberName;
+use stead_core::{format::FormatError, instance::IDENTITY};
 use stead_os::chain;
 
 /// Fragments of the error that the engine reports when the target has no space for a copy. The preflight check can miss

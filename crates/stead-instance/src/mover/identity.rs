@@ -3,12 +3,11 @@
 use super::{MoveError, RetryReason};
 use crate::power;
 use serde::{Deserialize, Serialize};
-use stead_incus::types::{Config, Instance, InstancePut};
-use stead_model::{
-    format,
-    format::{Format, FormatError, Stored},
+use stead_core::{
+    format::{self, Format, FormatError, Stored},
     instance::IDENTITY,
 };
+use stead_incus::types::{Config, Instance, InstancePut};
 
 pub(super) const AUTOSTART: &str = "boot.autostart";
 pub(super) const CLOUD_INIT_ID: &str = "volatile.cloud-init.instance-id";

@@ -3,8 +3,8 @@
 use super::{Event, Move, MoveError, MoveState, Mover, RetryReason, ends, id};
 use crate::{hold, power, power::Power, settled_status};
 use std::time::{Duration, Instant};
+use stead_core::engine_names::InstanceId;
 use stead_incus::{requests::instances::StateAction, types::InstanceState};
-use stead_model::engine_names::InstanceId;
 use stead_os::poll::Poller;
 
 /// Interval for polling an instance's address. It matches the precision of the reported downtime.

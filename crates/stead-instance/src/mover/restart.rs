@@ -4,8 +4,8 @@ use super::{
     Begun, LXD_MOVE_PREFIX, Move, MoveError, MoveState, Mover, PendingRestart, RetryReason, id, uuid_of,
 };
 use crate::{power, power::Power};
+use stead_core::engine_names::InstanceId;
 use stead_incus::{Dialect, should_run::ShouldRun};
-use stead_model::engine_names::InstanceId;
 
 /// Seconds for which a guest may still shut down after its stop has timed out.
 const LATE_STOP_S: u64 = 600;

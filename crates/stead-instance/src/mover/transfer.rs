@@ -11,14 +11,14 @@ use crate::{
     temporary::COPY_PREFIX,
 };
 use std::time::Instant;
+use stead_core::engine_names::InstanceId;
+use stead_core::instance::{EVACUATE, IDENTITY, UNPROVEN};
 use stead_incus::{
     Dialect, Error, Feature,
     mobility::MoveRules,
     requests::instances::Move as MoveRequest,
     types::{Instance, Member},
 };
-use stead_model::engine_names::InstanceId;
-use stead_model::instance::{EVACUATE, IDENTITY, UNPROVEN};
 
 /// The current location of an instance that is being moved.
 pub(super) enum Location {

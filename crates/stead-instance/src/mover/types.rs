@@ -3,11 +3,11 @@
 use crate::power::Power;
 use serde::{Deserialize, Serialize};
 use std::{convert::Infallible, time::Duration};
+use stead_core::engine_names::{InstanceId, MemberName};
 use stead_incus::{
     Error,
     types::{Instance, Member},
 };
-use stead_model::engine_names::{InstanceId, MemberName};
 
 /// One move of one instance.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,14 +16,14 @@ use crate::{
     uuid_of,
 };
 use std::time::Duration;
+use stead_core::{
+    engine_names::InstanceId,
+    instance::{IDENTITY, is_true},
+};
 use stead_incus::{
     Dialect, Error, Feature,
     requests::instances,
     types::{Config, Instance, InstancePut},
-};
-use stead_model::{
-    engine_names::InstanceId,
-    instance::{IDENTITY, is_true},
 };
 
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,12 +5,12 @@ use super::{
     identity::{AUTOSTART, CLOUD_INIT_ID},
 };
 use serde::{Deserialize, Serialize};
-use stead_incus::{Dialect, types::Instance};
-use stead_model::{
+use stead_core::{
     engine_names::InstanceId,
     format::{self, Format, Stored},
     instance::{UNPROVEN, parse_bool},
 };
+use stead_incus::{Dialect, types::Instance};
 
 /// The value of [`UNPROVEN`].
 #[derive(Debug, Serialize, Deserialize)]

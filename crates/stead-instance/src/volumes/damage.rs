@@ -9,8 +9,8 @@ use super::{
 use crate::{id_from_host_name, id_of, project_or_default};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
+use stead_core::engine_names::{InstanceId, MemberName};
 use stead_incus::types::{Instance, Volume};
-use stead_model::engine_names::{InstanceId, MemberName};
 
 /// How many members are searched at once.
 const CONCURRENCY: usize = 16;

@@ -4,8 +4,8 @@ use crate::{
     query::QueryError,
     shell::{ShellError, WRONG_HOST_HINT},
 };
-use stead_model::engine_names::{InstanceId, MemberName, PoolName};
-use stead_model::{Failure, FailureKind};
+use stead_core::engine_names::{InstanceId, MemberName, PoolName};
+use stead_core::{Failure, FailureKind};
 
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {

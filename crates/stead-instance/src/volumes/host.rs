@@ -7,8 +7,8 @@ use crate::{
     shell::{CommandOutput, Shell, format_command, to_argv},
 };
 use std::{fmt, time::Duration};
+use stead_core::engine_names::MemberName;
 use stead_incus::{Dialect, migration_dirs, types::Instance};
-use stead_model::engine_names::MemberName;
 
 /// The error that the engine's SQL command prints while another member is writing to the database. Unlike the API, the
 /// command does not retry.

@@ -15,12 +15,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
+use stead_core::engine_names::{InstanceId, MemberName, PoolName};
 use stead_incus::{
     Dialect, Scope,
     requests::instances::Detail,
     types::{Instance, StoragePool, Volume},
 };
-use stead_model::engine_names::{InstanceId, MemberName, PoolName};
 
 /// How many members are searched at once.
 const CONCURRENCY: usize = 16;

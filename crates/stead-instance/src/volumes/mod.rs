@@ -36,8 +36,8 @@ pub use path::{VolumePath, find_kept};
 pub(crate) use transfer::Transfer;
 
 use crate::{deletion::Evidence, shell::Shell, temporary::BASE_SNAPSHOT};
+use stead_core::engine_names::{InstanceId, MemberName};
 use stead_incus::{Client, types::Instance};
-use stead_model::engine_names::{InstanceId, MemberName};
 
 /// Access to the volumes of one cluster.
 #[derive(Clone, Copy)]

@@ -10,8 +10,8 @@ use crate::{
 };
 use jiff::Timestamp;
 use std::fmt;
+use stead_core::engine_names::InstanceId;
 use stead_incus::types::Instance;
-use stead_model::engine_names::InstanceId;
 
 const KEPT: &str = "stead-kept";
 /// The label of a safety copy has this reason.

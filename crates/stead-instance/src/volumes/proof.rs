@@ -3,9 +3,9 @@
 use super::{Host, Leftover, VolumeError, VolumePath, Volumes};
 use crate::{deletion::Evidence, id_of, query::Connection, temporary::LXD_MOVE_PREFIX, uuid_of};
 use std::collections::BTreeSet;
+use stead_core::engine_names::InstanceId;
+use stead_core::text::one_line;
 use stead_incus::types::Instance;
-use stead_model::engine_names::InstanceId;
-use stead_model::text::one_line;
 
 /// Runs the function `describe` in the volume `$1` and in each snapshot in `$2`. The engines rewrite `backup.yaml`.
 const FOR_EACH_PART: &str = r#"status=0

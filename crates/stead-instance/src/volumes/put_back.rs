@@ -5,8 +5,8 @@
 
 use super::{Host, Leftover, VolumeError, VolumePath, Volumes, leftover::member_id, proof::has_files};
 use crate::{hold, power};
+use stead_core::engine_names::MemberName;
 use stead_incus::types::Instance;
-use stead_model::engine_names::MemberName;
 
 /// Erases the notes by which the safety copies of the volume named `$2` in the pool `$1` could be found redundant. The
 /// directory that is about to count as the instance's volume may be half deleted or half received.

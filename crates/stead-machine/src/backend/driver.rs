@@ -11,7 +11,7 @@ use crate::{
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use std::{io, os::fd::OwnedFd, path::Path, time::Duration};
-use stead_model::{
+use stead_core::{
     Bytes,
     format::{Format, Stored},
 };
@@ -205,7 +205,7 @@ pub(crate) trait Driver: Sync {
     fn link_kind(&self) -> LinkKind;
 
     /// Returns how to set the carrier of a NIC, or `None` if it follows the host side of the link or cannot be set.
-    fn vm_nic(&self, _: &Machine, _: stead_model::MacAddress) -> Option<stead_network::faults::VmNic> {
+    fn vm_nic(&self, _: &Machine, _: stead_core::MacAddress) -> Option<stead_network::faults::VmNic> {
         None
     }
     /// Creates the resources that persist across a machine's reboots. Resources that an earlier supervisor left behind

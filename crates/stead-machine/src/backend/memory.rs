@@ -6,8 +6,8 @@
 use super::{driver, driver::MemoryControl};
 use crate::{Machine, MachineError, markers::suspend_lock};
 use std::path::Path;
-use stead_model::cluster::Backend;
 use stead_os::PathContext;
+use stead_spec::Backend;
 use stead_supervisor::files::Lock;
 
 pub fn is_supported(backend: Backend) -> bool {

@@ -31,9 +31,9 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_model::cluster::Backend;
 use stead_network::{netlink, netlink::Links, netns};
 use stead_os::PathContext;
+use stead_spec::Backend;
 use stead_supervisor::files::Lock;
 
 /// Defines the backend table. A [`Backend`] variant without a row fails to compile. If two backends suit a host equally
@@ -325,7 +325,7 @@ pub fn choose(host: &HostFacts) -> Choice {
         }
         (false, Some(_)) => "cannot open /dev/kvm".to_owned(),
         (false, None) => {
-            format!("KVM is unavailable ({})", stead_model::Architecture::HOST.no_virtualisation())
+            format!("KVM is unavailable ({})", stead_core::Architecture::HOST.no_virtualisation())
         }
     };
     for skipped in &backends[..at] {
@@ -347,7 +347,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::host::{CgroupFacts, Device, NAMESPACES};
     use std::path::PathBuf;
-    use stead_model::Bytes;
+    use stead_core::Bytes;
 
     /// Returns the facts of a host that meets every requirement.
     pub(crate) fn healthy_host() -> HostFacts {
@@ -360,7 +360,7 @@ pub(crate) mod tests {
                 .flat_map(|b| tools(*b))
                 .map(|p| (p.name.to_owned(), Some(PathBuf::from("/usr/bin").join(p.name))))
                 .collect(),
-            go: Some(format!("go{}", stead_model::go::MIN_FOR_BUILT_IN_RECIPES)),
+            go: Some(format!("go{}", stead_spec::go::MIN_FOR_BUILT_IN_RECIPES)),
             probed: BTreeMap::new(),
             cpu_virtualisation: Some("vmx".into()),
             kvm: Device::Accessible,

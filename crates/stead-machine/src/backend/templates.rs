@@ -18,8 +18,8 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
-use stead_model::node::{Fork, VmBoot};
 use stead_os::{PathContext, PathError};
+use stead_spec::node::{Fork, VmBoot};
 use stead_supervisor::files;
 use tokio::io::{AsyncRead, AsyncReadExt};
 

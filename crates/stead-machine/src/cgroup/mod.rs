@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{Bytes, ClusterName};
+use stead_core::{Bytes, ClusterName};
 use stead_os::{
     PathError,
     cgroup::{

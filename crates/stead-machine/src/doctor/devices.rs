@@ -87,7 +87,7 @@ pub(super) fn kvm(facts: &Facts) -> Check {
                     )
                 }
             };
-            (stead_model::Architecture::HOST.no_virtualisation().to_owned(), fix)
+            (stead_core::Architecture::HOST.no_virtualisation().to_owned(), fix)
         }
         (Some(problem), Some(flag)) => {
             let module = if flag == "vmx" { "kvm_intel" } else { "kvm_amd" };

@@ -200,7 +200,7 @@ pub(super) fn confirm(passed: Check, facts: &Facts, feature: Feature) -> Check {
 pub(super) mod tests {
     use super::*;
     use crate::{backend::tests::healthy_host, host::trials::Trials};
-    use stead_model::cluster::Backend;
+    use stead_spec::Backend;
 
     /// Returns the trials of a host on which only these features fail.
     pub fn trials(host: &HostFacts, broken: &[Feature]) -> Trials {

@@ -25,9 +25,10 @@ use crate::{
 use needs::ToolRequirement;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use stead_model::{Bytes, GoVersion, cluster::Backend, go::MIN_FOR_BUILT_IN_RECIPES};
+use stead_core::Bytes;
 use stead_network::firewall::Firewall;
 use stead_os::{user_namespace, user_namespace::Restriction};
+use stead_spec::{Backend, GoVersion, go::MIN_FOR_BUILT_IN_RECIPES};
 
 /// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]

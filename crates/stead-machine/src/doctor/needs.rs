@@ -5,7 +5,7 @@ use crate::{
     backend,
     host::{HostFacts, Tool},
 };
-use stead_model::cluster::Backend;
+use stead_spec::Backend;
 
 /// The name under which [`HostFacts::tools`] records Debian's archive keyring, which is a file and not a program.
 pub(super) const KEYRING: &str = "debian-archive-keyring";

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::Bytes;
+use stead_core::Bytes;
 use stead_os::{
     Program,
     cgroup::{Version, hierarchies, memory_limit_files},

@@ -17,8 +17,8 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
-use stead_model::node::LAYER_KEY_LENGTH;
 use stead_os::{LoopDevice, PathError, loop_device::Options, mountinfo};
+use stead_spec::node::LAYER_KEY_LENGTH;
 use stead_supervisor::{files, files::Lock, teardown::Failures};
 
 /// A failure to mount or unmount a layer.

@@ -1,10 +1,10 @@
 //! Checks that the `stead-node` in an image supports the features that a machine uses.
 
 use std::{fs, io, path::PathBuf};
+use stead_core::{Digest, Failure, FailureKind, ImageName};
 use stead_files::state::StateError;
-use stead_model::{
-    Digest, Failure, FailureKind, ImageName, Manifest, NodeSpec,
-    cluster::Backend,
+use stead_spec::{
+    Backend, Manifest, NodeSpec,
     node::{NodeRevision, RootUpper},
 };
 

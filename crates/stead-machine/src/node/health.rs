@@ -1,7 +1,7 @@
 //! Interprets an agent's status report. Has no side effects.
 
 use serde::Serialize;
-use stead_model::{
+use stead_spec::{
     agent::{CANNOT_START, EngineState, NodePhase, NodeStatus, ServiceState, ServiceStatus},
     programs::kubernetes::{CONTROL_PLANE, NODE},
 };
@@ -151,10 +151,8 @@ pub fn uptime(status: &NodeStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::{
-        EngineKind,
-        agent::{EngineState, EngineStatus, NodePhase, ServiceStatus},
-    };
+    use stead_core::EngineKind;
+    use stead_spec::agent::{EngineState, EngineStatus, NodePhase, ServiceStatus};
 
     fn status() -> NodeStatus {
         let service = |name: &str, state, last_exit: Option<&str>| ServiceStatus {

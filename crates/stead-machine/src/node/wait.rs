@@ -8,12 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, ClientError};
+use stead_core::NodeName;
 use stead_files::state;
-use stead_model::{
-    NodeName,
-    agent::{CANNOT_START, NodeStatus},
-};
 use stead_os::poll::backoff;
+use stead_spec::agent::{CANNOT_START, NodeStatus};
 
 /// Poll interval for a starting node. It is kept short because a node starts in about a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);

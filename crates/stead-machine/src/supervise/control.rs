@@ -12,7 +12,7 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_os::PathContext;
 use stead_supervisor::{
     daemon, daemon::StopMode, files, files::Durability, scope::Scope, teardown::Failures,

@@ -14,13 +14,14 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::Bytes;
 use stead_machine::{
     Accelerator, MachinePhase, NodeMachine, StandaloneMachine, backend,
     backend::ChangedDevices,
     machine::{Drive, Extras, Machine, Owner},
     supervise,
 };
-use stead_model::{Bytes, cluster::Backend};
+use stead_spec::Backend;
 use stead_testkit::needs::Needs;
 
 pub const TESTS: &[Test] = &[

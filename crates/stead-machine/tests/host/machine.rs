@@ -13,12 +13,13 @@ use std::{
     process::Command,
     time::Duration,
 };
+use stead_core::Bytes;
 use stead_machine::{
     MachineError, MachinePhase, NodeMachine, StoredMachine, layers,
     stored::{MachineDisk, MachineNic},
     supervise,
 };
-use stead_model::{Bytes, cluster::Backend};
+use stead_spec::Backend;
 use stead_testkit::{needs::Needs, skip::require_programs};
 
 pub const TESTS: &[Test] = &[
@@ -171,7 +172,7 @@ fn lifecycle() {
         .find_map(|f| fs::read_to_string(f).ok())
         .expect("a memory limit");
     assert_eq!(limit.trim(), (64u64 << 20).to_string());
-    let boot: stead_model::node::NamespaceBoot =
+    let boot: stead_spec::node::NamespaceBoot =
         serde_json::from_slice(&fs::read(a.dir.join("boot.json")).unwrap()).unwrap();
     assert_eq!(fs::read_to_string(boot.layers[0].join("hello")).unwrap(), "from the layer");
     assert_eq!(fs::metadata(a.dir.join("data.img")).unwrap().len(), 128 << 20);

@@ -15,12 +15,13 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
+use stead_core::{Bytes, Digest};
 use stead_machine::{
     MachinePhase, NodeMachine, StoredMachine, backend,
     stored::{MachineDisk, MachineNic},
     supervise,
 };
-use stead_model::{Bytes, Digest, Manifest, cluster::Backend};
+use stead_spec::{Backend, Manifest};
 use stead_testkit::{
     needs::Needs,
     skip::{require_images, require_programs},

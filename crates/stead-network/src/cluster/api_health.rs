@@ -3,7 +3,7 @@
 use super::ApiProbe;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use stead_agent::{Client, Identity, client::DirectDialer};
-use stead_model::{agent::EngineState, node::AGENT_PORT};
+use stead_spec::{agent::EngineState, node::AGENT_PORT};
 use stead_supervisor::files;
 use tokio::{
     sync::Mutex,

@@ -19,7 +19,7 @@ use std::{
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     time::{Duration, Instant, SystemTime},
 };
-use stead_model::{Failure, FailureKind, MacAddress};
+use stead_core::{Failure, FailureKind, MacAddress};
 use stead_os::{
     CommandError, Program,
     packet::{BpfInstruction, PacketSocket},

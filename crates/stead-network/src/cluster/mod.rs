@@ -41,7 +41,7 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_model::{
+use stead_core::{
     Failure, MacAddress,
     format::{NewerFormat, Plain, Stored},
 };

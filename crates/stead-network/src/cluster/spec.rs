@@ -6,11 +6,11 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
 };
-use stead_model::{
+use stead_core::{
     ClusterName, MacAddress, NodeName,
-    cluster::Publish,
     format::{Format, Stored},
 };
+use stead_spec::Publish;
 
 /// Returns the DNS domain of a cluster. ICANN has reserved `internal` for private use, whereas the cluster's name alone
 /// may be a public top-level domain.

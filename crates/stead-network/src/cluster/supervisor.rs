@@ -23,7 +23,7 @@ use std::{
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
-use stead_model::format::Plain;
+use stead_core::format::Plain;
 use stead_os::{PathContext, chain, command, note, poll::Poller};
 use stead_supervisor::{
     child::SupervisedChild,

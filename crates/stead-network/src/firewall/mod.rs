@@ -20,7 +20,7 @@ use crate::{LinkError, netlink, netlink::Links, netns, nftables::Ruleset};
 use managers::Services;
 use serde::Serialize;
 use std::{fmt, fs, net::Ipv4Addr};
-use stead_model::Failure;
+use stead_core::Failure;
 use stead_os::{CommandError, PathError};
 use verdict::Packet;
 

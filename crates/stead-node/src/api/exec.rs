@@ -24,7 +24,7 @@ use stead_agent::{
     exec::{read_frame, write_frame},
     frame::Frame,
 };
-use stead_model::agent::ExecExit;
+use stead_spec::agent::ExecExit;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, unix::AsyncFd},
     net::{TcpStream, UnixStream},

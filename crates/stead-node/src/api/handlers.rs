@@ -20,7 +20,7 @@ use hyper::{
 };
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
-use stead_model::agent::{
+use stead_spec::agent::{
     AccessRequest, EventKind, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodePhase, NodeStatus, PROTOCOL,
     PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, RenewalRequest, ResetRequest,
     RestoreMemberRequest, ResumeRequest, StopRequest, TrustTokenRequest,

@@ -1,4 +1,4 @@
-//! The agent API server. `stead_model::agent` documents the routes.
+//! The agent API server. `stead_spec::agent` documents the routes.
 //!
 //! This module accepts connections, enforces limits and handles requests. Node state belongs to [`Handle`], engine
 //! operations to [`Engine`], and child processes to the reaper. All connections share one thread. Blocking disk I/O
@@ -35,7 +35,7 @@ use stead_http::{
     proxy::{close_gracefully, set_keepalive},
     server::{Limits, accept_loop, serve_connection},
 };
-use stead_model::node::AgentSpec;
+use stead_spec::node::AgentSpec;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpListener,

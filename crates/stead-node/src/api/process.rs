@@ -24,7 +24,7 @@ use std::{
     sync::{Mutex, PoisonError},
     time::Duration,
 };
-use stead_model::{
+use stead_spec::{
     agent::{ExecExit, ExecRequest, TerminalSize},
     faults::Watch,
 };

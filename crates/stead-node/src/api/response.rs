@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{Response, StatusCode, body::Frame, header};
 use serde::Serialize;
 use std::io;
-use stead_model::agent::ErrorBody;
+use stead_spec::agent::ErrorBody;
 
 /// A response body. An error in the stream aborts the connection, so the client can detect a truncated response.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;

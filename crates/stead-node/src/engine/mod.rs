@@ -1,7 +1,7 @@
 //! The [`Engine`] trait, through which the node drives Incus, LXD or Kubernetes.
 //!
 //! No other module refers to the implementations, `incus` (which also covers LXD) and `kubernetes`. Static facts such
-//! as directories, sockets and kernel modules are in [`stead_model::engine`]. The Incus and LXD daemons are services
+//! as directories, sockets and kernel modules are in [`stead_core::engine`]. The Incus and LXD daemons are services
 //! defined in the image, whereas Kubernetes adds its services at run time, depending on the node's role.
 //!
 //! ```text
@@ -20,9 +20,9 @@ use crate::{handle::Handle, init::services::Supervisor};
 use incus::Incus;
 use kubernetes::Kubernetes;
 use std::{error::Error, pin::Pin, sync::Arc, time::Duration};
+use stead_core::{EngineKind, NodeName};
 use stead_incus::Dialect;
-use stead_model::{
-    EngineKind, NodeName,
+use stead_spec::{
     agent::{
         Access, AccessRequest, EngineStatus, InstanceStatus, JoinRequest, JoinTokenRequest, Readiness,
         ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, Token,
@@ -97,7 +97,7 @@ pub trait Engine: Send + Sync {
     /// waits for it first. Succeeds if the member no longer exists.
     fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>>;
 
-    /// Writes everything needed to restore the cluster to [`stead_model::agent::BACKUP`] in the engine's directory,
+    /// Writes everything needed to restore the cluster to [`stead_spec::agent::BACKUP`] in the engine's directory,
     /// replacing the previous backup.
     fn back_up(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("back up its cluster"))))

@@ -18,8 +18,8 @@ use crate::{
 use pod_traffic::{PodTraffic, Separations, TrafficError};
 use rustix::process::Signal;
 use std::{collections::BTreeMap, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
-use stead_model::{
-    MacAddress,
+use stead_core::MacAddress;
+use stead_spec::{
     agent::{EventKind, FaultOutcome, FaultRequest},
     faults::{Offset, Process, Reaction, Sign},
     node::Neighbour,

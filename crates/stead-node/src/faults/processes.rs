@@ -7,8 +7,9 @@ use crate::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::{collections::BTreeSet, fs, path::Path};
-use stead_model::{EngineFacts, faults::Process};
+use stead_core::EngineFacts;
 use stead_os::cgroup::{processes_below, subtree};
+use stead_spec::faults::Process;
 
 /// The kubelet has a directory `NAMESPACE_NAME_UID` here for each pod.
 const POD_LOGS: &str = "/var/log/pods";

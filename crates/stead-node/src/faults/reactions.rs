@@ -7,7 +7,7 @@ use crate::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::sync::Arc;
-use stead_model::faults::Reaction;
+use stead_spec::faults::Reaction;
 
 /// With `keeps_dead`, a killed service is held.
 pub(super) fn reactor(handle: Handle, service: String, reaction: Reaction, keeps_dead: bool) -> Reactor {

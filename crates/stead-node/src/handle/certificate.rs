@@ -11,8 +11,9 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 use stead_agent::{Identity, tls, tls::TlsError};
-use stead_model::{NodeName, agent::CertificateStatus, format};
+use stead_core::{NodeName, format};
 use stead_os::{PathContext as _, PathError};
+use stead_spec::agent::CertificateStatus;
 use tokio::sync::watch;
 
 /// Why the node does not use a certificate.

@@ -5,7 +5,7 @@
 use crate::init::state::BootState;
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
 use std::ops::RangeInclusive;
-use stead_model::metal::Ticket;
+use stead_spec::metal::Ticket;
 
 /// How far the clock may be behind the netboot server's, in seconds.
 const TOLERANCE_S: u64 = 60;

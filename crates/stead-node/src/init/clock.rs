@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::vsock::receive_time;
-use stead_model::agent::EventKind;
+use stead_spec::agent::EventKind;
 
 /// The RTC's time, in seconds since the Unix epoch.
 const RTC_PATH: &str = "/sys/class/rtc/rtc0/since_epoch";

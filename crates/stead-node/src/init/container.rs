@@ -16,8 +16,8 @@ use std::{
     os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink},
     path::{Path, PathBuf},
 };
-use stead_model::node::{Container, Sharing, Volume};
 use stead_os::{PathContext, PathError};
+use stead_spec::node::{Container, Sharing, Volume};
 
 /// The root filesystem without the mounts that hide parts of it.
 const IMAGE: &str = "/run/stead/image";

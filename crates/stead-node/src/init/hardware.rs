@@ -8,8 +8,9 @@ use crate::{
     sys::{command, reaper::Reaper},
 };
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
-use stead_model::{MacAddress, drivers::Drivers};
+use stead_core::MacAddress;
 use stead_os::{Program, poll::Poller};
+use stead_spec::drivers::Drivers;
 
 /// The sysfs directory that lists buses and their devices.
 pub const BUSES: &str = "/sys/bus";

@@ -1,4 +1,4 @@
-//! Mounts the directories and files that the host shares with the node; see [`stead_model::mounts`].
+//! Mounts the directories and files that the host shares with the node; see [`stead_spec::mounts`].
 //!
 //! The host enforces read-only mounts. This module only mirrors the flag in a VM, so that programs can see it.
 
@@ -15,8 +15,8 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::mounts::{EXPORT, NodeMount, TargetError, check_target};
 use stead_os::{PathContext, PathError, Program};
+use stead_spec::mounts::{EXPORT, NodeMount, TargetError, check_target};
 
 /// Where the first boot stage mounts a namespace machine's volumes.
 const VOLUMES: &str = "/run/stead/volumes";

@@ -12,8 +12,8 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::agent::EventKind;
 use stead_os::{Program, chain};
+use stead_spec::agent::EventKind;
 
 /// File with the name of the node that last used this disk.
 const OWNER: &str = "/var/lib/stead/owner";

@@ -10,7 +10,7 @@ use crate::{
     sys::{command, sysctl},
 };
 use std::{fs, path::Path, time::Duration};
-use stead_model::sysctl::{MODULES_FILE, SYSCTL_FILE, parse_modules, parse_parameters};
+use stead_core::sysctl::{MODULES_FILE, SYSCTL_FILE, parse_modules, parse_parameters};
 use stead_os::Program;
 
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -18,11 +18,11 @@ use std::{
     path::Path,
     time::{Duration, Instant},
 };
-use stead_model::{
+use stead_os::{Program, mountinfo, mountinfo::Mount};
+use stead_spec::{
     agent::{EventKind, ServiceState, ServiceStatus},
     recipe::{Service, SystemSpec},
 };
-use stead_os::{Program, mountinfo, mountinfo::Mount};
 use tokio::time::sleep;
 
 /// The name of the service and of its log.

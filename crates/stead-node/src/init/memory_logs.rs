@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::{MetadataExt, PermissionsExt},
     path::Path,
 };
-use stead_model::agent::LOG_DIRECTORIES;
+use stead_spec::agent::LOG_DIRECTORIES;
 
 const MEMORY: &str = "/run/stead/log";
 

@@ -17,8 +17,9 @@ use std::{
     path::Path,
     time::{Duration, Instant},
 };
-use stead_model::{EngineFacts, agent::EventKind};
+use stead_core::EngineFacts;
 use stead_os::{mountinfo::Mount, poll::poll_until_blocking};
+use stead_spec::agent::EventKind;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The default time for services to stop after a signal or a power button press. It is shorter than the timeout after

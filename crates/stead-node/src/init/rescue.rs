@@ -2,10 +2,8 @@
 
 use crate::handle::{Handle, print_console};
 use std::{io::Write, time::Duration};
-use stead_model::{
-    NodeSpec,
-    names::{ClusterName, NodeName},
-};
+use stead_core::names::{ClusterName, NodeName};
+use stead_spec::NodeSpec;
 
 /// Interval between console messages: frequent enough to be noticed without flooding the log.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);

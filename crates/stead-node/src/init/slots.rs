@@ -23,8 +23,8 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{
-    Digest,
+use stead_core::Digest;
+use stead_spec::{
     agent::{EventKind, NodePhase},
     metal::{BootChoice, ImageContents, Slot, SlotStatus},
 };
@@ -77,7 +77,7 @@ pub enum SlotError {
     #[error("another image is being installed")]
     Busy,
     #[error(transparent)]
-    OnTrial(#[from] stead_model::metal::SlotOnTrial),
+    OnTrial(#[from] stead_spec::metal::SlotOnTrial),
     #[error("the image ({size} bytes) does not fit in the slot ({capacity} bytes)")]
     TooLarge { size: u64, capacity: u64 },
     #[error("the image was corrupted in transit: its digest is {found}, expected {expected}")]

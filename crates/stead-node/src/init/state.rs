@@ -13,8 +13,8 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
-use stead_model::{
-    MacAddress,
+use stead_core::MacAddress;
+use stead_spec::{
     agent::{EventKind, TimelineEvent},
     metal::{Lease, Ticket},
     node::NodeSpec,
@@ -85,14 +85,14 @@ pub struct BootState {
     pub warnings: Vec<String>,
     /// `None` until the root is mounted.
     pub upper: Option<Upper>,
-    /// The contents of [`stead_model::node::LAYER_KEYS`], if the machine has that file.
+    /// The contents of [`stead_spec::node::LAYER_KEYS`], if the machine has that file.
     #[serde(skip)]
     pub layer_keys: Option<String>,
     /// For a machine restored from a boot snapshot: each interface's current MAC address and its replacement.
     #[serde(skip)]
     pub macs: Vec<(MacAddress, MacAddress)>,
     /// Permanent neighbour entries to add.
-    pub neighbours: Vec<stead_model::node::Neighbour>,
+    pub neighbours: Vec<stead_spec::node::Neighbour>,
     /// Modules from the initrd that are not loaded yet.
     #[serde(skip)]
     pub deferred_modules: Vec<Module>,

@@ -5,7 +5,7 @@
 
 use crate::handle::Handle;
 use std::{fs, fs::File, io, io::Write, time::Duration};
-use stead_model::metal::cmdline;
+use stead_spec::metal::cmdline;
 
 const DEVICE: &str = "/dev/watchdog";
 /// Drivers default to timeouts of 30 s or more.

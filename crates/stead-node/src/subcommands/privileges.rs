@@ -18,7 +18,7 @@ use seccompy::{
     seccomp_bpf::statement::{load_architecture, load_syscall, return_action},
 };
 use std::{io, mem::offset_of};
-use stead_model::privileges::Privileges;
+use stead_spec::privileges::Privileges;
 
 /// The calls that Docker's default profile refuses unless the container has one of these capabilities. From number 424
 /// on, calls have the same number on all architectures.

@@ -19,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, ExitCode},
 };
-use stead_model::{privileges::Privileges, program::RESOURCES};
+use stead_spec::{privileges::Privileges, program::RESOURCES};
 
 /// The serial console of a VM.
 const CONSOLE: &str = if cfg!(target_arch = "aarch64") { "/dev/ttyAMA0" } else { "/dev/ttyS0" };

@@ -16,11 +16,9 @@ use std::{
     process::{Command, Stdio},
     time::Duration,
 };
-use stead_model::{
-    agent::CANNOT_START,
-    text::{excerpt, one_line},
-};
+use stead_core::text::{excerpt, one_line};
 use stead_os::{CommandError, Program, command::PATH};
+use stead_spec::agent::CANNOT_START;
 use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver};
 
 /// How long to wait for a killed process to exit. A process in uninterruptible sleep can take longer.

@@ -9,7 +9,7 @@ use std::{
     os::unix::{ffi::OsStrExt, fs::FileExt},
     path::{Path, PathBuf},
 };
-use stead_model::faults::{Call, Watch};
+use stead_spec::faults::{Call, Watch};
 
 const MAX_PATH_BYTES: usize = 4096;
 /// The last one has the evidence of a check, which a fault must not erase.

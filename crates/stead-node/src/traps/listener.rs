@@ -14,7 +14,7 @@ use std::{
     sync::mpsc,
     thread,
 };
-use stead_model::faults::{Call, CallError, CrashPoint, FilePattern, Previous};
+use stead_spec::faults::{Call, CallError, CrashPoint, FilePattern, Previous};
 
 /// How often held calls are checked. A hold can be this much longer than requested.
 const HOLD_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };

@@ -13,7 +13,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
-use stead_model::{
+use stead_spec::{
     agent::Fired,
     faults::{CallError, CrashPoint, Moment, Previous, Sign},
 };

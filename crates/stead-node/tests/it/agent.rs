@@ -2,7 +2,7 @@
 
 use crate::common::{Layers, Node, TIMEOUT, agent::Trust};
 use std::time::{Duration, Instant};
-use stead_model::agent::{EventKind, NodePhase, NodeStatus, ServiceState};
+use stead_spec::agent::{EventKind, NodePhase, NodeStatus, ServiceState};
 use stead_testkit::stead_test;
 
 /// How long a service without a readiness check must have run to count as up.

@@ -7,7 +7,7 @@ use std::{
     io::{Seek, SeekFrom, Write},
     path::Path,
 };
-use stead_model::{
+use stead_spec::{
     agent::{DiskOutcome, NodePhase},
     node::{DATA_LABEL, GROWTH_MARK, GROWTH_MARK_OFFSET},
 };

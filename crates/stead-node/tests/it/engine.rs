@@ -4,7 +4,7 @@ use crate::support::{Kind, Lan, tree};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
-use stead_model::agent::Access;
+use stead_spec::agent::Access;
 use stead_testkit::{
     needs::repetitions,
     skip::{Skip, skip},

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, Stdio},
 };
-use stead_model::{Manifest, node::VmBoot};
+use stead_spec::{Manifest, node::VmBoot};
 use stead_testkit::{
     skip::{require_images, require_programs},
     stead_test, wait,
@@ -32,7 +32,7 @@ impl Image {
         let manifest: Manifest = serde_json::from_slice(&fs::read(blobs.join(digest)).unwrap()).unwrap();
         Self { blobs, manifest }
     }
-    fn blob(&self, digest: &stead_model::Digest) -> PathBuf {
+    fn blob(&self, digest: &stead_core::Digest) -> PathBuf {
         self.blobs.join(digest.hex())
     }
 }

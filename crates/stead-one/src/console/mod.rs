@@ -36,11 +36,11 @@ use std::{
     process::{Command, Stdio},
     time::Duration,
 };
-use stead_incus::Endpoint;
-use stead_model::{
-    Failure, format,
-    format::{Format, Stored},
+use stead_core::{
+    Failure,
+    format::{self, Format, Stored},
 };
+use stead_incus::Endpoint;
 use stead_os::poll::poll_until_blocking;
 
 /// How long to wait for a new console to start listening or report an error.

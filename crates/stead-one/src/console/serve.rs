@@ -75,7 +75,7 @@ pub fn serve(directory: &Path) -> io::Result<()> {
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     lock.set_len(0)?;
     write!(lock, "{}", std::process::id())?;
-    let spec: Spec = stead_model::format::decode(fs::read(directory.join("spec.json"))?)?;
+    let spec: Spec = stead_core::format::decode(fs::read(directory.join("spec.json"))?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = LocalSet::new().block_on(&runtime, console(spec));
     // Do not wait for blocking tasks: a hung DNS lookup or file read must not keep the process alive.

@@ -13,10 +13,7 @@ use std::{
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_model::{
-    format,
-    format::{Format, FormatError, Stored},
-};
+use stead_core::format::{self, Format, FormatError, Stored};
 use stead_os::{PathContext, PathError};
 
 const FILE: &str = "journal";

@@ -17,7 +17,7 @@ use std::{
     os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
 };
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 
 /// Marks every installed file. Files without this text were not installed by Stead.

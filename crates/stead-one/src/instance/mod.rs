@@ -24,11 +24,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
+use stead_core::instance::{EVACUATE, is_true};
 use stead_incus::{
     Dialect,
     types::{Config, Devices, Profile},
 };
-use stead_model::instance::{EVACUATE, is_true};
 
 /// The configuration key that stores an instance's [`Visibility`].
 pub const STATUS_KEY: &str = "user.one_status";

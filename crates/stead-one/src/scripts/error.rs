@@ -96,7 +96,7 @@ pub enum ScriptError {
     Checkpoint(PathBuf),
     /// The checkpoint was written by a newer release.
     #[error(transparent)]
-    Newer(#[from] stead_model::format::NewerFormat),
+    Newer(#[from] stead_core::format::NewerFormat),
     #[error("cannot migrate instance {0} because it has snapshots: delete them first")]
     Snapshots(InstanceName),
     /// A script on the other host failed, or the host could not be reached.

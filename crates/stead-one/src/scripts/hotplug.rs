@@ -10,8 +10,8 @@ use crate::{
     instance::{DOCUMENT_KEY, Facts, PRIVILEGED_KEY, is_nic},
     policy,
 };
+use stead_core::instance::is_true;
 use stead_incus::{Dialect, types::Config};
-use stead_model::instance::is_true;
 
 /// Parses the arguments of `attach_disk`, which attaches the disk marked ATTACH=YES in the document.
 pub(super) fn attach_disk(args: &ScriptArgs<'_>) -> ParseResult {

@@ -21,11 +21,11 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
+use stead_core::format::Format;
 use stead_incus::{
     requests::instances::StateAction,
     types::{Config, Instance},
 };
-use stead_model::format::Format;
 use stead_os::{PathContext, PathError};
 
 /// OpenNebula's name for the checkpoint file in the VM's directory.

@@ -19,11 +19,11 @@ use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
 };
+use stead_core::instance::is_true;
 use stead_incus::{
     Dialect,
     types::{Config, Instance},
 };
-use stead_model::instance::is_true;
 use stead_os::{PathContext, mountinfo};
 
 /// A snapshot must leave a tenth of the pool's filesystem free, or this much if that is less. No quota of OpenNebula covers

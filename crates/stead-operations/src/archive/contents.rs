@@ -6,8 +6,9 @@ use std::{
     time::Duration,
 };
 use stead_cluster::{ClusterError, Host, Layout, Record, error::RequestError};
+use stead_cluster_file::ClusterSpec;
+use stead_core::{Digest, ImageName};
 use stead_files::state;
-use stead_model::{ClusterSpec, Digest, ImageName};
 use stead_os::Program;
 
 /// Timeout for tar and cp. Disks can be very large.

@@ -88,7 +88,7 @@ impl Files {
 mod tests {
     use super::*;
     use serde_json::json;
-    use stead_model::ClusterSpec;
+    use stead_cluster_file::ClusterSpec;
 
     fn record(base_dir: &Path, settings: &str) -> Record {
         let spec = ClusterSpec::from_yaml("c", &format!("name: a\nimage: x\nnodes: 1\n{settings}")).unwrap();

@@ -31,13 +31,13 @@ use stead_cluster::{
     error::{FileProblem, RequestError},
     sites,
 };
+use stead_core::{Digest, ImageName, NodeName};
 use stead_files::{
     partial::{PartialFile, descriptor_path},
     state,
 };
 use stead_image::{Store, store::artifacts};
 use stead_machine::supervise;
-use stead_model::{Digest, ImageName, NodeName};
 use stead_os::Program;
 use tempfile::TempDir;
 
@@ -207,7 +207,7 @@ fn read(host: &Host, file: &Path, keys: Keys) -> Result<(LockedCluster, Option<S
     record
         .spec
         .check()
-        .map_err(|stead_model::KeyError { key, reason }| invalid(&format!("{key}: {reason}")))?;
+        .map_err(|stead_core::KeyError { key, reason }| invalid(&format!("{key}: {reason}")))?;
     let layout = host.layout(&record.spec.name);
     let locked = Cluster::at(host, &record.spec.name, &sites::Local)?.try_lock()?;
     let Some(cluster) = locked.filter(|_| !layout.dir().exists()) else {

@@ -9,8 +9,8 @@ use std::{
     rc::Rc,
 };
 use stead_cluster::{Layout, Record};
+use stead_core::format::{self, FormatError};
 use stead_image::{ImageError, archive::compression, store::space};
-use stead_model::{format, format::FormatError};
 
 /// The first bytes of a zstd frame (RFC 8878, section 3.1.1).
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];

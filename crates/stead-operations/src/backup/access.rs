@@ -15,8 +15,8 @@ use stead_cluster::{
     ClusterError, Events, Layout,
     access::remote::{self, KUBECTL},
 };
+use stead_core::format::{Format, Stored};
 use stead_files::state;
-use stead_model::format::{Format, Stored};
 use stead_os::{ignore_missing, poll::Poller};
 
 /// Exists from the start of a restore until its revocations have been made.

@@ -16,11 +16,9 @@ use stead_cluster::{
     up,
     up::UpReport,
 };
-use stead_model::{
-    ClusterName, NodeName,
-    agent::{EngineState, ResetRequest},
-    cluster::Kubernetes,
-};
+use stead_cluster_file::Kubernetes;
+use stead_core::{ClusterName, NodeName};
+use stead_spec::agent::{EngineState, ResetRequest};
 use tokio::fs::File;
 
 /// Writes a backup of a cluster to a new file with mode 0600. Returns the file size in bytes.

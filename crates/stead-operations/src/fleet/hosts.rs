@@ -8,6 +8,7 @@ use stead_cluster::{
     error::{FaultProblem, NotUp},
     up,
 };
+use stead_core::{ClusterName, ImageName};
 use stead_fleet::{
     health::Health,
     liveness::HostFacts,
@@ -16,12 +17,9 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 use stead_machine::supervise;
-use stead_model::{
-    ClusterName, ImageName,
-    agent::{DiskOutcome, NodePhase, StopRequest},
-};
 use stead_os::poll::Poller;
 use stead_placement::snapshot::MemberName;
+use stead_spec::agent::{DiskOutcome, NodePhase, StopRequest};
 
 /// Seconds that a node's services get to stop before a reboot.
 const STOP_TIMEOUT_S: u32 = 60;

@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 use stead_cluster::{Record, access::agent_shell::AgentTransport, state::identities::operator};
+use stead_core::{ClusterName, EngineFacts};
 use stead_fleet::{access::engines, database::certificate_fingerprint};
-use stead_model::{ClusterName, EngineFacts};
 use tokio::time::timeout;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);

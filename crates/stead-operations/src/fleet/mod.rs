@@ -13,6 +13,7 @@ pub use shell::{OfflineShell, ShellOptions};
 
 use std::path::PathBuf;
 use stead_cluster::{ClusterError, Host, access::client_env};
+use stead_core::{ClusterName, EngineFacts, EngineKind, Failure, FailureKind, ImageName, RemoteName};
 use stead_fleet::{
     health::{Health, InspectOptions, ProbeOptions, evaluate, inspect, probe},
     remote::{RemoteError, Remotes},
@@ -22,7 +23,6 @@ use stead_incus::{
     Client, Endpoint,
     quorum::{KnownMember, MemberList, Reachability},
 };
-use stead_model::{ClusterName, EngineFacts, EngineKind, Failure, FailureKind, ImageName, RemoteName};
 use stead_placement::Policy;
 
 /// Returns the fingerprint of the certificate of the cluster behind `client`.

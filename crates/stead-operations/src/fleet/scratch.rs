@@ -5,11 +5,12 @@ use std::fs::File;
 use stead_cluster::{
     Cluster, ClusterError, Events, Host, Record, access::agent_shell::AgentTransport, error::RequestError, up,
 };
+use stead_cluster_file::ClusterSpec;
+use stead_core::ClusterName;
 use stead_fleet::{
     access::{Redirect, Transport},
     shell::{CommandOutput, ShellError},
 };
-use stead_model::{ClusterName, ClusterSpec};
 
 /// The node has the backend of `like`, no engine and no disks. A temporary cluster that a killed command
 /// has left is reused and removed.

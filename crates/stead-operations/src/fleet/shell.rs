@@ -4,12 +4,12 @@
 use super::FleetError;
 use std::{collections::BTreeMap, path::Path};
 use stead_cluster::{Host, access::agent_shell::AgentTransport};
+use stead_core::{ClusterName, EngineFacts};
 use stead_fleet::{
     access::{TemplateTransport, Transport, VerifiedShell, engines},
     shell::{NoShell, Shell},
 };
 use stead_incus::{Client, Endpoint};
-use stead_model::{ClusterName, EngineFacts};
 
 /// The available kinds of shell access, in order of preference.
 #[derive(Debug, Clone, Copy)]

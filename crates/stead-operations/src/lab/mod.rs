@@ -14,9 +14,10 @@ use stead_cluster::{
     ClusterError, Host, Layout, Record,
     error::{NotUp, RequestError},
 };
+use stead_cluster_file::{ClusterSpec, Topology, topology};
+use stead_core::{ClusterName, NodeName};
 use stead_files::state;
 use stead_machine::{NodeMachine, StoredMachine, backend};
-use stead_model::{ClusterName, ClusterSpec, NodeName, Topology, cluster::topology};
 use stead_network::{
     HostNetworkSpec, capture,
     capture::CaptureError,
@@ -54,7 +55,7 @@ impl Lab {
 
     fn from_spec(layout: &Layout, spec: &ClusterSpec) -> Result<Self, ClusterError> {
         let topology = Topology::from_spec(spec)
-            .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+            .map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })?;
         let mut devices = BTreeMap::new();
         for place in &topology.nodes {
             let machine: Option<NodeMachine> =

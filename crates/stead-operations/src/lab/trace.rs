@@ -8,10 +8,8 @@ use ipnet::IpNet;
 use serde::Serialize;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use stead_cluster::{ClusterError, Host, access::remote, blocking::blocking, error::RequestError};
-use stead_model::{
-    ClusterName, NodeName,
-    cluster::{ResolvedNic, topology::TopologyNode},
-};
+use stead_cluster_file::{ResolvedNic, topology::TopologyNode};
+use stead_core::{ClusterName, NodeName};
 use stead_network::capture::{PacketTracer, Sighting};
 
 /// The first traceroute port (IANA).
@@ -243,15 +241,17 @@ fn names(hops: &[Hop]) -> Vec<&str> {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
-    use stead_model::MacAddress;
+    use stead_core::MacAddress;
 
     /// Returns a lab with two routers, with all machines started.
     fn lab() -> Lab {
         let yaml = "nodes: {node: 1, router: 2, tester: 1}\naddresses: ['10.1.{net}.{index}/24']\nnetworks:\n\
                     - {name: lan}\n- {name: inside, nodes: [node, router]}\n- {name: outside, nodes: [router, tester]}\n";
-        let spec =
-            stead_model::ClusterSpec::from_yaml("c", &format!("name: demo\nimage: incus-node\n{yaml}"));
-        let topology = stead_model::Topology::from_spec(&spec.unwrap()).unwrap();
+        let spec = stead_cluster_file::ClusterSpec::from_yaml(
+            "c",
+            &format!("name: demo\nimage: incus-node\n{yaml}"),
+        );
+        let topology = stead_cluster_file::Topology::from_spec(&spec.unwrap()).unwrap();
         let devices = topology.nodes.iter().map(|node| {
             let names = node.nics.iter().map(|nic| Some(format!("{}-{}", node.name, nic.name)));
             (node.name.clone(), names.collect())

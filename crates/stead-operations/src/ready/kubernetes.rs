@@ -12,7 +12,7 @@ use stead_cluster::{
     access::{client_env, remote},
     error::chain,
 };
-use stead_model::agent::ReadinessCheck;
+use stead_spec::agent::ReadinessCheck;
 
 const KINDS: &str = "deployments,statefulsets,daemonsets,pods";
 /// The runtimes name a container's cgroup after its ID.

@@ -9,8 +9,8 @@ use stead_cluster::{
     access::client_env,
     error::{Unhealthy, chain},
 };
+use stead_core::ClusterName;
 use stead_fleet::instance::power;
-use stead_model::ClusterName;
 use stead_os::poll::Poller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

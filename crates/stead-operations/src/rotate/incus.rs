@@ -13,12 +13,12 @@ use stead_cluster::{
     },
     state::identities,
 };
+use stead_core::ClusterName;
 use stead_incus::{
     requests::{certificates, server},
     tls,
     types::Certificate,
 };
-use stead_model::ClusterName;
 
 /// The LXD setting with which any client can add its own certificate.
 const TRUST_PASSWORD: &str = "core.trust_password";

@@ -6,8 +6,8 @@ use stead_cluster::{
     ClusterError, Host, Record,
     access::{backup_file::ENGINE_DIR, client_env, remote},
 };
-use stead_model::agent::{BACKUP, ResetRequest};
 use stead_os::poll::Poller;
+use stead_spec::agent::{BACKUP, ResetRequest};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -12,8 +12,9 @@ use stead_cluster::{
     Cluster, ClusterError, Events, Host, Layout, LockedCluster, Record, down, down::DownMode, up,
     up::UpReport,
 };
+use stead_core::Digest;
 use stead_machine::node::compat::ImageNode;
-use stead_model::{Digest, kubernetes::Bootstrap, node::NodeRevision};
+use stead_spec::{kubernetes::Bootstrap, node::NodeRevision};
 
 /// How long admission webhooks may take to start.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(180);
@@ -70,7 +71,7 @@ pub(crate) fn obstacle(
     if record.spec.kubernetes.as_ref().is_some_and(|settings| settings.bootstrap == Bootstrap::Kubeadm) {
         return Ok(Some("kubeadm manages its cluster"));
     }
-    if record.spec.kubernetes.as_ref().is_some_and(stead_model::cluster::Kubernetes::has_separate_wal) {
+    if record.spec.kubernetes.as_ref().is_some_and(stead_cluster_file::Kubernetes::has_separate_wal) {
         return Ok(Some("its cluster sets etcd's `wal-dir`"));
     }
     let store = host.store()?;

@@ -13,9 +13,10 @@ use stead_cluster::{
     error::SnapshotProblem,
     plan::observed::ObservedNode,
 };
+use stead_core::{ImageName, NodeName};
 use stead_files::state;
 use stead_image::store::space;
-use stead_model::{ImageName, NodeName, manifest::Layer};
+use stead_spec::manifest::Layer;
 
 type Nodes<'a> = BTreeMap<&'a NodeName, ObservedNode>;
 

@@ -3,7 +3,7 @@
 use rustix::fs::{CWD, RenameFlags, ioctl_ficlone, renameat_with};
 use std::{fs, fs::File, io, panic::resume_unwind, path::Path, thread};
 use stead_cluster::ClusterError;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// How many nodes are copied at once.
 const THREADS: usize = 4;

@@ -17,12 +17,13 @@ use stead_cluster::{
     plan::observed::ObservedNode,
     state::identities,
 };
+use stead_core::{NodeName, format::Plain};
 use stead_files::state;
 use stead_machine::{
     MachineError, StoredMachine,
     backend::memory::{Saving, is_supported, link_path},
 };
-use stead_model::{NodeName, faults::Fault, format::Plain};
+use stead_spec::faults::Fault;
 
 /// The directory of a node's saved memory in a snapshot.
 pub(super) const DIR: &str = "memory";

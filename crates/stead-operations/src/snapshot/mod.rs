@@ -24,7 +24,7 @@ mod restore;
 pub use crate::rotate::{Keys, is_rotating, rotate_keys};
 pub use capture::{Captured, Contents, capture};
 pub use restore::{Action, Existing, Restoration, rename};
-pub use stead_model::names::SnapshotName;
+pub use stead_core::names::SnapshotName;
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -37,11 +37,11 @@ use stead_cluster::{
     ClusterError, Host, Layout,
     error::{RequestError, SnapshotProblem},
 };
-use stead_files::state;
-use stead_model::{
+use stead_core::{
     ClusterName, Digest, EngineKind, ImageName,
     format::{Format, Stored},
 };
+use stead_files::state;
 
 /// The file that describes a snapshot. A cluster that was created from a snapshot keeps a copy.
 const DESCRIPTION: &str = "snapshot.json";

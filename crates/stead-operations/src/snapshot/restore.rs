@@ -22,8 +22,9 @@ use stead_cluster::{
     plan::Deletion,
     state::claim,
 };
+use stead_cluster_file::ClusterSpec;
+use stead_core::{ClusterName, NodeName};
 use stead_files::state;
-use stead_model::{ClusterName, ClusterSpec, NodeName};
 
 /// What a reset cluster keeps, so that its clients still work.
 const KEPT: [&str; 3] = ["pki", "client", "network/ports.json"];
@@ -97,7 +98,7 @@ impl Restoration {
             record
                 .spec
                 .check()
-                .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
+                .map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })?;
             host_access::check_mounts(host, &record)?;
             checks::ports_are_free(layout, &record).await?;
             copy::check_space(&source, snapshot.size_bytes)?;

@@ -1,6 +1,7 @@
 //! Warns about certificates long before they expire, and says what renews each one.
 
-use stead_model::{ClusterName, agent::CertificateStatus};
+use stead_core::ClusterName;
+use stead_spec::agent::CertificateStatus;
 
 const DAY_S: u64 = 86_400;
 /// `up` renews a certificate during its whole last year, so a cluster that is in use never gets a warning.

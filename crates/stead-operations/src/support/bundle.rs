@@ -10,7 +10,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 use stead_cluster::{ClusterError, error::FileProblem};
-use stead_model::{
+use stead_core::{
     redaction::Redactor,
     text::{excerpt, one_line},
 };

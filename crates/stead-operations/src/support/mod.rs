@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, fs, io, path::Path, time::Duration};
 use stead_cluster::{
     Events, Host, Layout, Record, access::remote, create, downloads, error::chain, state::previous_logs, up,
 };
-use stead_model::{ClusterName, NodeName, redaction::Redactor};
+use stead_core::{ClusterName, NodeName, redaction::Redactor};
 use stead_os::Program;
 use tokio::time::Instant;
 

@@ -4,8 +4,8 @@ use super::bundle::MAX_LOG_BYTES;
 use std::time::Duration;
 use stead_agent::Client;
 use stead_cluster::error::chain;
-use stead_model::agent::ExecRequest;
 use stead_os::Tail;
+use stead_spec::agent::ExecRequest;
 use tokio::time::{Instant, timeout_at};
 
 /// The timeout for one request.

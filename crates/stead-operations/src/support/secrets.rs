@@ -6,9 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_cluster::{ClusterError, Layout, Record, create};
+use stead_cluster_file::ClusterSpec;
+use stead_core::redaction::Redactor;
 use stead_files::state;
 use stead_image::digest;
-use stead_model::{ClusterSpec, node::SECRET_FILES, redaction::Redactor};
+use stead_spec::node::SECRET_FILES;
 
 /// A larger file is data or a program.
 const MAX_FILE_BYTES: u64 = 256 << 10;

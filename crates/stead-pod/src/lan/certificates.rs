@@ -12,7 +12,7 @@ use rustls::{
 };
 use std::{io, sync::Arc};
 use stead_agent::{Identity, tls};
-use stead_model::NodeName;
+use stead_core::NodeName;
 use tokio::{io::BufReader, net::TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 

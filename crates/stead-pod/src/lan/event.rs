@@ -2,7 +2,7 @@
 
 use std::{fmt, io, net::SocketAddr, path::PathBuf, time::Duration};
 use stead_agent::tls::TlsError;
-use stead_model::{Failure, NodeName};
+use stead_core::{Failure, NodeName};
 use stead_os::chain;
 use stead_switch::frame::TooLong;
 

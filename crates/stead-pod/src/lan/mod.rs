@@ -40,8 +40,8 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::Identity;
+use stead_core::NodeName;
 use stead_http::limiter::{HandshakeLimiter, Permit};
-use stead_model::NodeName;
 use stead_os::chain;
 use tokio::{
     net::{TcpListener, TcpStream},

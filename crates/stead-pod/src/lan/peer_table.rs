@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
 };
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// A random ID for each run of a pod. It shows whether two connections with the same pod name come from one pod with
 /// several addresses, or from two different pods.

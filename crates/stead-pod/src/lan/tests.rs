@@ -2,7 +2,7 @@
 
 use super::*;
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_switch::{Server, Stopper, frame::length_prefix};
 use stead_testkit::stead_test;
 use tokio::{

@@ -3,6 +3,7 @@
 
 mod upgrade;
 
+use crate::file;
 use crate::{
     discovery,
     error::PodError,
@@ -17,16 +18,15 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, ClientError};
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_os::poll::Poller;
+use stead_spec::{
     agent::{
         EngineState, EventKind, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest,
         RestoreMemberRequest, TimelineEvent,
     },
     node::{AGENT_PORT, EngineRole},
-    pod,
 };
-use stead_os::poll::Poller;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -422,7 +422,7 @@ pub async fn remove_after_scale_down(
     (staying, timeout): (u32, Duration),
     on_error: impl Fn(&str),
 ) -> bool {
-    let ordinal = |name: &NodeName| pod::replica(name.as_str());
+    let ordinal = |name: &NodeName| file::replica(name.as_str());
     let (started, mut last_error) = (Instant::now(), None);
     // Wait for the pods with higher ordinals for at most half of the timeout, so that one stuck pod does not block the
     // others.

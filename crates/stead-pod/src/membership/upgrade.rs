@@ -9,8 +9,8 @@ use crate::health::NodeHealth;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::{net::SocketAddr, time::Duration};
 use stead_agent::Client;
-use stead_model::{
-    EngineKind, NodeName,
+use stead_core::{EngineKind, NodeName};
+use stead_spec::{
     agent::{EngineState, ExecRequest},
     node::AGENT_PORT,
 };

@@ -1,6 +1,7 @@
 //! Prepares the node's image and disks, starts its machine, and follows its console.
 
 use super::{OnDrop, Pod};
+use crate::file::Volume;
 use crate::{
     error::PodError,
     facts::Facts,
@@ -19,8 +20,8 @@ use std::{
     thread,
     time::Duration,
 };
+use stead_core::{EngineFacts, ImageName, NodeName};
 use stead_machine::console;
-use stead_model::{EngineFacts, ImageName, NodeName, pod::Volume};
 use stead_os::PathContext;
 use stead_standalone::{Detached, Host, MachineRecord, Phase, StandaloneError};
 use tokio::sync::watch;

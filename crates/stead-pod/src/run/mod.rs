@@ -4,6 +4,7 @@ mod machine;
 mod network;
 mod shutdown;
 
+use crate::file::{self, Drain, HEALTH_PORT, PodFile};
 use crate::{
     ca,
     error::PodError,
@@ -31,15 +32,13 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, DirectDialer, Identity, pki::OffsetDateTime};
-use stead_model::{
-    EngineFacts, PodFile,
-    agent::EngineState,
-    node::{AGENT_PORT, EngineRole},
-    pod,
-    pod::{Drain, HEALTH_PORT},
-};
+use stead_core::EngineFacts;
 use stead_network::relay;
 use stead_os::PathContext;
+use stead_spec::{
+    agent::EngineState,
+    node::{AGENT_PORT, EngineRole},
+};
 use stead_standalone::{BootSource, Host, MachineRecord, Member};
 use tokio::{net::TcpListener, sync::watch, task::spawn_blocking, time::timeout};
 
@@ -92,7 +91,7 @@ impl Pod {
         let (disks, history) = self.disks(&*log)?;
         let (agent, client) = self.identities()?;
         let kubernetes = match &file.peers {
-            Some(pod::Peers::Services(_)) => Some(Kubernetes::in_cluster(&plan.name)?),
+            Some(file::Peers::Services(_)) => Some(Kubernetes::in_cluster(&plan.name)?),
             _ => None,
         };
         let Peering { mut tasks, mut listed, peers } =

@@ -1,6 +1,7 @@
 //! Sets up the pod's networking: its switch, peer discovery, tunnels and port forwarding.
 
 use super::{OnDrop, Pod};
+use crate::file::{self, LAN_PORT};
 use crate::{
     discovery, error::PodError, kubernetes::Kubernetes, lan, lan::Event, log::SharedLog, membership::Peers,
     plan, plan::Lan,
@@ -14,7 +15,7 @@ use std::{
     thread,
 };
 use stead_agent::Identity;
-use stead_model::{NodeName, pod, pod::LAN_PORT};
+use stead_core::NodeName;
 use stead_network::{
     kernel_net,
     kernel_net::{KernelNetError, SwitchUplink},
@@ -59,7 +60,7 @@ impl Pod {
         let mut tasks = JoinSet::new();
         let task_log = Arc::clone(log);
         match (self.file.peers.clone(), kubernetes.cloned()) {
-            (Some(pod::Peers::Services(of)), Some(kubernetes)) => tasks.spawn(async move {
+            (Some(file::Peers::Services(of)), Some(kubernetes)) => tasks.spawn(async move {
                 kubernetes.watch_peers(&of.services, &found, &*task_log).await;
                 Ok(())
             }),

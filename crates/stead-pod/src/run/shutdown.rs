@@ -1,6 +1,7 @@
 //! Moves the member's instances away when the pod terminates.
 
 use super::Pod;
+use crate::file::Drain;
 use crate::{
     kubernetes::{Kubernetes, MemberState},
     log::Log,
@@ -9,7 +10,6 @@ use crate::{
 };
 use std::{net::SocketAddr, time::Duration};
 use stead_agent::Client;
-use stead_model::pod::Drain;
 use tokio::sync::watch;
 
 /// Time for the pod's own shutdown after the node has stopped. The chart adds the same amount to the grace period.

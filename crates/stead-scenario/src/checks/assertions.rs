@@ -10,7 +10,7 @@ use crate::{
     history::{Assertion, AssertionKind},
 };
 use std::collections::BTreeSet;
-use stead_model::text::one_line;
+use stead_core::text::one_line;
 
 struct Assertions;
 

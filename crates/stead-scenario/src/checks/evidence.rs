@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeSet, HashSet},
     mem::{Discriminant, discriminant},
 };
-use stead_model::faults::Fault;
+use stead_spec::faults::Fault;
 
 /// The summary of a pass, which says what was observed.
 pub(crate) type Evidence = Result<String, Missing>;

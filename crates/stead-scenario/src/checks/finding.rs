@@ -4,7 +4,7 @@ use super::evidence::{Evidence, Missing};
 use crate::history::{History, Operation, Stuck};
 use serde::Serialize;
 use std::fmt;
-use stead_model::text::one_line;
+use stead_core::text::one_line;
 
 /// The most operations that a finding shows.
 pub(super) const MAX_EVIDENCE: usize = 10;

@@ -17,7 +17,7 @@ use adya::{
 };
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 
 const MAX_REASON_BYTES: usize = 500;
 /// The most steps of a cycle that are shown.

@@ -8,7 +8,7 @@ use super::{
     seconds,
 };
 use crate::file::Checks;
-use stead_model::faults::Time;
+use stead_spec::faults::Time;
 
 struct LongestOutage {
     limit: Time,

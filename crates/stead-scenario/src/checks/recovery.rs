@@ -13,7 +13,7 @@ use crate::{
     history::{History, Operation},
 };
 use std::ops::RangeInclusive;
-use stead_model::faults::Time;
+use stead_spec::faults::Time;
 
 struct RecoversWithin {
     limit: Time,

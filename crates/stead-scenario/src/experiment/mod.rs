@@ -21,13 +21,10 @@ use stead_cluster::{
     Cluster, ClusterError, Events, Host,
     up::{self, UpRequest},
 };
-use stead_model::{
-    Bytes, ClusterName, ClusterSpec, Failure, ImageName, KeyError, NodeName, Topology,
-    cluster::{Backend, ResolvedNode},
-    faults::Watch,
-    recipe::Service,
-};
+use stead_cluster_file::{ClusterSpec, ResolvedNode, Topology};
+use stead_core::{Bytes, ClusterName, Failure, ImageName, KeyError, NodeName};
 use stead_operations::snapshot;
+use stead_spec::{Backend, faults::Watch, recipe::Service};
 
 /// The memory of a VM by default.
 const VM_MEMORY: Bytes = Bytes::gib(2);
@@ -227,7 +224,7 @@ fn memory_of(node: &ResolvedNode, total: Bytes, auto: Backend) -> Bytes {
 #[cfg(test)]
 mod tests {
     use crate::fixtures::{experiment, names, on_cluster};
-    use stead_model::cluster::Targets;
+    use stead_cluster_file::Targets;
 
     #[test]
     fn the_default_disks_of_an_engine_can_keep_a_set_up() {

@@ -2,7 +2,7 @@
 
 use super::Experiment;
 use std::net::IpAddr;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 

@@ -1,11 +1,9 @@
 //! The four things that an entry of a schedule can be. Clusters know only the first.
 
 use std::mem::take;
-use stead_model::{
-    ImageName, KeyError, NodeName,
-    cluster::{FaultRule, fault_rule::Rule},
-    faults::Time,
-};
+use stead_cluster_file::{FaultRule, fault_rule::Rule};
+use stead_core::{ImageName, KeyError, NodeName};
+use stead_spec::faults::Time;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Step {

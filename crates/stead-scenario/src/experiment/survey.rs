@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use stead_model::{
-    NodeName,
-    cluster::Backend,
+use stead_core::NodeName;
+use stead_spec::{
+    Backend,
     faults::{Call, CrashPoint, FilePattern, Previous, Time},
 };
 

@@ -2,11 +2,9 @@
 
 use super::{CommandStep, Experiment, Step};
 use std::collections::BTreeMap;
-use stead_model::{
-    NodeName,
-    cluster::fault_rule::{Action, LinkEffect, LinkName, Rule},
-    faults::{PodEffect, Process},
-};
+use stead_cluster_file::fault_rule::{Action, LinkEffect, LinkName, Rule};
+use stead_core::NodeName;
+use stead_spec::faults::{PodEffect, Process};
 
 /// What each name of `targets` stands for at one moment.
 pub(crate) type Located = BTreeMap<NodeName, Location>;

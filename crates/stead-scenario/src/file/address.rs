@@ -2,7 +2,7 @@
 
 use hyper::Uri;
 use std::net::{IpAddr, SocketAddr};
-use stead_model::Topology;
+use stead_cluster_file::Topology;
 
 /// Where a probe connects, and what it requests there.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use super::Command;
 use regex::Regex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use stead_model::faults::Time;
+use stead_spec::faults::Time;
 
 /// What must hold for a run to pass.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]

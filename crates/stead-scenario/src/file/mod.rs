@@ -11,14 +11,13 @@ pub use random::{Keep, Kind, Random, RandomCommand};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
-use stead_model::{
+use stead_cluster_file::FaultRule;
+use stead_compose::Probe;
+use stead_core::{
     NodeName, SpecError,
-    cluster::FaultRule,
-    compose::Probe,
-    faults::Time,
-    node::AGENT_PORT,
     text::{self, Scalar},
 };
+use stead_spec::{faults::Time, node::AGENT_PORT};
 
 const MAX_NAME_BYTES: usize = 100;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -2,7 +2,8 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use stead_model::{ImageName, NodeName, faults::Time};
+use stead_core::{ImageName, NodeName};
+use stead_spec::faults::Time;
 
 /// The choices and limits of random faults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

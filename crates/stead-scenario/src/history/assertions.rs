@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 
 const MAX_ASSERTIONS: usize = 10_000;
 const MAX_TEXT_BYTES: usize = 500;

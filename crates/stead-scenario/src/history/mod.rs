@@ -23,7 +23,7 @@ pub(crate) use stored::MAX_TIME_US;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-use stead_model::faults::Fault;
+use stead_spec::faults::Fault;
 
 const SCHEMA: u32 = 1;
 /// The size limit for a stored history. A recorder stays below it.

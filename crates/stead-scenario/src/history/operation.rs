@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::fmt;
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 
 const MAX_SHOWN_BYTES: usize = 120;
 

@@ -3,7 +3,7 @@
 use super::AssertionLog;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use stead_model::{agent::OUT_OF_MEMORY, faults::Process};
+use stead_spec::{agent::OUT_OF_MEMORY, faults::Process};
 
 const SIGKILL: u8 = 9;
 /// The signals that a program gets for its own faults, by their numbers on Linux.

@@ -3,7 +3,7 @@
 
 use super::{History, Operation, Outcome, SCHEMA, Services, numbers};
 use serde_json::{Map, Value};
-use stead_model::SpecError;
+use stead_core::SpecError;
 
 /// A stored time is less than this, about 35 years, so that sums of times cannot overflow.
 pub(crate) const MAX_TIME_US: u64 = 1 << 50;

@@ -11,12 +11,12 @@ pub(crate) use services::exit_with_output;
 use crate::history::History;
 use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_model::{
+use stead_core::text;
+use stead_operations::support::Bundle;
+use stead_spec::{
     agent::exits::ExitLine,
     faults::{Fault, Process},
-    text,
 };
-use stead_operations::support::Bundle;
 
 const MAX_LINE_BYTES: usize = 500;
 /// A log with this many lines or bytes has reached the limit of a support bundle or of a power cut.

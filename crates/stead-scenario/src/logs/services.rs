@@ -7,7 +7,7 @@ use super::{
 use crate::history::{Exit, History, LogMatch, LogSearch, Services, Start};
 use regex::Regex;
 use std::collections::HashMap;
-use stead_model::{
+use stead_spec::{
     agent::exits::{ExitLine, RECORDING},
     faults::Process,
 };

@@ -7,7 +7,7 @@ use crate::{
     history::History,
     schedule::{Coverage, Schedule},
 };
-use stead_model::faults::CrashPoint;
+use stead_spec::faults::CrashPoint;
 
 impl RunReport {
     pub(crate) fn cover(&mut self, schedule: &Schedule, experiment: &Experiment, history: &History) {

@@ -3,7 +3,7 @@
 use crate::history::Operation;
 use serde::Serialize;
 use std::{cmp::Reverse, collections::HashMap};
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 
 const MAX_ERRORS: usize = 20;
 const MAX_ERROR_BYTES: usize = 300;

@@ -3,7 +3,7 @@
 use super::{Report, RunReport};
 use crate::checks::Verdict;
 use maud::{Markup, PreEscaped, html};
-use stead_model::text::{one_line, printable};
+use stead_core::text::{one_line, printable};
 
 /// Escapes the characters that XML cannot have.
 fn xml(text: &str) -> String {

@@ -8,7 +8,7 @@ use crate::{
 };
 use maud::{Markup, html};
 use std::collections::BTreeSet;
-use stead_model::text::{excerpt, one_line};
+use stead_core::text::{excerpt, one_line};
 
 const MIN_WIDTH: f64 = 1100.0;
 const LEFT: f64 = 90.0;

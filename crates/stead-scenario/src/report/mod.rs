@@ -21,7 +21,7 @@ use errors::ErrorCount;
 pub use impact::FaultReport;
 use serde::Serialize;
 use std::{collections::BTreeMap, path::PathBuf};
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 #[derive(Debug, Serialize)]
 pub struct Report {

@@ -7,7 +7,7 @@ use crate::{
 };
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use std::cmp::Reverse;
-use stead_model::text::{one_line, printable};
+use stead_core::text::{one_line, printable};
 
 /// How many runs have a section, the worst first. The others have only their row in the overview.
 const MAX_SECTIONS: usize = 20;

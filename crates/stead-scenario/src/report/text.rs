@@ -3,7 +3,7 @@
 use super::{FaultReport, Report, RunReport, WorkloadReport, seconds};
 use crate::checks::{Finding, Verdict, counted};
 use std::fmt;
-use stead_model::text::one_line;
+use stead_core::text::one_line;
 
 /// The most frequent errors of each workload that are shown, unless the run has passed.
 const MAX_ERRORS: usize = 3;

@@ -7,7 +7,7 @@ use crate::{
 };
 use maud::{Markup, html};
 use std::{cmp::Reverse, collections::BTreeSet, fmt::Write};
-use stead_model::text::{excerpt, one_line};
+use stead_core::text::{excerpt, one_line};
 
 const WIDTH: f64 = 1100.0;
 const LEFT: f64 = 76.0;

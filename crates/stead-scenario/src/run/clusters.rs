@@ -8,7 +8,7 @@ use stead_cluster::{
     error::{MemoryProblem, RequestError, SnapshotProblem},
     up,
 };
-use stead_model::{ClusterName, Failure, names::NameError};
+use stead_core::{ClusterName, Failure, names::NameError};
 use stead_operations::snapshot::{self, Contents, Existing, Keys, Restoration, SnapshotName};
 use stead_os::{chain, poll::Poller};
 

@@ -20,13 +20,14 @@ use stead_cluster::{
     ClusterError, Host, Record,
     access::{client_env::client_env, remote},
 };
+use stead_core::ClusterName;
 use stead_http::{
     proxy::{self, OnFailure},
     server::accept_loop,
 };
-use stead_model::{ClusterName, agent::ExecRequest, faults::Watch};
 use stead_network::netns;
 use stead_os::{Tail, separate_opens::SeparateOpens};
+use stead_spec::{agent::ExecRequest, faults::Watch};
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,

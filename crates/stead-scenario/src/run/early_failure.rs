@@ -5,7 +5,7 @@
 use super::{Journal, Shell, nodes};
 use crate::{Scenario, checks, history::History};
 use std::{convert::Infallible, future::pending, time::Duration};
-use stead_model::faults::Time;
+use stead_spec::faults::Time;
 use tokio::time::{Instant, sleep};
 
 const MIN_PAUSE: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use super::{
 use crate::{file::Workload, history::RecordError};
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 use stead_cluster::access::{dial::NetnsDialer, remote};
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_spec::{
     agent::ExecRequest,
     faults::Time,
     recipe::{Readiness, Service},

@@ -8,12 +8,12 @@ use crate::{
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, time::Duration};
 use stead_cluster::access::remote;
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_os::poll::Poller;
+use stead_spec::{
     agent::{DiskOutcome, NodePhase, NodeStatus, ServiceState, ServiceStatus},
     faults::Watch,
 };
-use stead_os::poll::Poller;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(2);

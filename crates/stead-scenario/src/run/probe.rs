@@ -9,8 +9,8 @@ use std::{io, time::Duration};
 use stead_agent::ClientError;
 use stead_cluster::{ClusterError, access::dial::NetnsDialer};
 use stead_http::client::Connection;
-use stead_model::faults::Time;
 use stead_os::chain;
+use stead_spec::faults::Time;
 use tokio::{
     sync::watch,
     time::{MissedTickBehavior, interval, timeout},

@@ -4,8 +4,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use std::{io, os::unix::process::ExitStatusExt, process::Stdio, time::Duration};
 use stead_agent::{ClientError, Event, ExecSession};
 use stead_cluster::ClusterError;
-use stead_model::agent::ExecExit;
 use stead_os::chain;
+use stead_spec::agent::ExecExit;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     process::{Child, ChildStdin, Command},

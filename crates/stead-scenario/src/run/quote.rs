@@ -1,7 +1,7 @@
 //! Quotes the end of a command's output in an error.
 
 use std::fmt;
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 use stead_os::Tail;
 
 /// The limit also applies to the output from which a target's nodes are read.

@@ -9,13 +9,13 @@ use crate::{
 };
 use std::{collections::BTreeMap, time::Duration};
 use stead_cluster::ClusterError;
-use stead_model::{
-    NodeName,
+use stead_cluster_file::FaultRule;
+use stead_core::NodeName;
+use stead_os::chain;
+use stead_spec::{
     agent::{NodeStatus, ServiceState},
-    cluster::FaultRule,
     faults::Time,
 };
-use stead_os::chain;
 
 /// How long the workload runs alone.
 const WORKLOAD_TIME: Duration = Duration::from_secs(4);

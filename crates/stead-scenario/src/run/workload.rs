@@ -13,7 +13,7 @@ use crate::{
 use rustix::process::Signal;
 use std::{future::pending, pin::pin, time::Duration};
 use stead_agent::Event;
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 use stead_os::Tail;
 use tokio::sync::watch;
 

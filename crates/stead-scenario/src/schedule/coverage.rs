@@ -4,7 +4,8 @@ use super::Schedule;
 use crate::experiment::{KnownPoint, end_us};
 use serde::Serialize;
 use std::collections::BTreeSet;
-use stead_model::{cluster::FaultRule, faults::CrashPoint};
+use stead_cluster_file::FaultRule;
+use stead_spec::faults::CrashPoint;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Coverage {

@@ -11,7 +11,7 @@ use crate::{
     experiment::{Candidates, Cause},
     file::Random,
 };
-use stead_model::cluster::FaultRule;
+use stead_cluster_file::FaultRule;
 
 /// The time between two crashes, in addition to the system's recovery.
 const REST_TICKS: u64 = 3;

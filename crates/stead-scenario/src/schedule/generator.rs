@@ -6,7 +6,7 @@ pub(crate) struct Generator(pub u64);
 
 impl Generator {
     pub fn next(&mut self) -> u64 {
-        stead_model::split_mix_64(&mut self.0)
+        stead_core::split_mix_64(&mut self.0)
     }
 
     pub fn within(&mut self, range: RangeInclusive<u64>) -> u64 {

@@ -15,7 +15,8 @@ use crate::{
     file::{Kind, Random},
 };
 use std::collections::BTreeSet;
-use stead_model::{NodeName, cluster::FaultRule};
+use stead_cluster_file::FaultRule;
+use stead_core::NodeName;
 
 /// Each seed prefers what the earlier seeds of its series have not tried. A series starts with seed 1.
 const SERIES: u64 = 32;
@@ -323,7 +324,8 @@ mod tests {
     };
     use proptest::prelude::*;
     use std::collections::BTreeSet;
-    use stead_model::{cluster::FaultRule, faults::Call};
+    use stead_cluster_file::FaultRule;
+    use stead_spec::faults::Call;
 
     const MIX: &str = "random: {kinds: [mix], commands: [{run: compact, node: node}]}";
 

@@ -6,7 +6,7 @@ use crate::{
     file::{Kind, Random},
 };
 use std::collections::BTreeMap;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// The kinds of the mix, and how often each is drawn.
 const MIX: [(Kind, usize); 17] = [

@@ -18,7 +18,8 @@ use crate::{
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use stead_model::{cluster::FaultRule, faults::Time};
+use stead_cluster_file::FaultRule;
+use stead_spec::faults::Time;
 
 /// The default duration if faults are random or repeat.
 const OPEN_DURATION: Time = Time(60_000_000);

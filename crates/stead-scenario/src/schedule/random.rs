@@ -11,7 +11,8 @@ use crate::{
     experiment::Candidates,
     file::{Kind, Random},
 };
-use stead_model::{NodeName, cluster::FaultRule};
+use stead_cluster_file::FaultRule;
+use stead_core::NodeName;
 
 /// Tracks which nodes may have a fault. All times are in ticks.
 struct Rota {
@@ -105,7 +106,7 @@ mod tests {
     use crate::{experiment::end_us, fixtures::experiment, schedule::Schedule};
     use proptest::prelude::*;
     use std::collections::BTreeSet;
-    use stead_model::cluster::FaultRule;
+    use stead_cluster_file::FaultRule;
 
     fn victims(rule: &FaultRule) -> Vec<String> {
         let cut_off = rule.partition.iter().flatten().flatten().map(ToString::to_string);

@@ -2,7 +2,7 @@
 
 use crate::file::Kind;
 use std::{cell::RefCell, collections::BTreeSet};
-use stead_model::faults::CrashPoint;
+use stead_spec::faults::CrashPoint;
 
 #[derive(Default)]
 pub(super) struct Tried {

@@ -17,7 +17,7 @@ use crate::{
 };
 use std::{sync::atomic::Ordering, time::Instant};
 use stead_cluster::{Events, Record};
-use stead_model::{ClusterName, redaction::Redactor};
+use stead_core::{ClusterName, redaction::Redactor};
 use stead_operations::support::{self, Bundle};
 use stead_os::chain;
 

@@ -37,9 +37,10 @@ use std::{
     time::Instant,
 };
 use stead_cluster::Host;
-use stead_model::{Bytes, ClusterName, cluster::Backend, redaction::Redactor};
+use stead_core::{Bytes, ClusterName, redaction::Redactor};
 use stead_operations::snapshot::SnapshotName;
 use stead_os::chain;
+use stead_spec::Backend;
 use threads::block_on;
 use tokio::sync::{Semaphore, watch};
 

@@ -3,7 +3,7 @@
 use crate::{Experiment, Scenario, history::History, report::Report};
 use serde::{Serialize, de::DeserializeOwned};
 use std::mem;
-use stead_model::{
+use stead_core::{
     redaction::{Redactor, is_secret_parameter},
     text::Scalar,
 };
@@ -78,7 +78,7 @@ pub(super) fn scenario_file(mut scenario: Scenario) -> String {
 mod tests {
     use super::*;
     use crate::fixtures::{experiment, history};
-    use stead_model::parameters::Parameters;
+    use stead_core::parameters::Parameters;
 
     const SCENARIO: &str = "parameters: {db_password: marker-1, api_token: marker-2, mode: ordinary}\n\
                             workload: [{run: client marker-1 ordinary}]\nchecks: {linearizable: true}";

@@ -13,7 +13,7 @@ use crate::{
     report::Report,
     run::{self, Journal, SurveyError, clusters::LifecycleError},
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_operations::snapshot::{self, Snapshot, SnapshotName};
 
 impl Session<'_> {

@@ -13,12 +13,14 @@ use std::{
     time::SystemTime,
 };
 use stead_agent::{Client, DirectDialer, Identity, pki::ClusterCa};
+use stead_core::{
+    ClusterName, NodeName,
+    format::{Format, Stored},
+};
 use stead_files::state;
 use stead_machine::supervise;
-use stead_model::{
-    ClusterName, NodeName,
+use stead_spec::{
     agent::{ExecRequest, TerminalSize},
-    format::{Format, Stored},
     node::{AGENT_PORT, AgentSpec},
 };
 

@@ -5,7 +5,7 @@ use crate::error::{Result, StandaloneError};
 use serde::Serialize;
 use std::fs;
 use stead_machine::backend;
-use stead_model::agent::{EventKind, ExecRequest, TimelineEvent};
+use stead_spec::agent::{EventKind, ExecRequest, TimelineEvent};
 
 /// Process start times in /proc are in `USER_HZ` ticks, which are always 10 ms (proc_pid_stat(5)).
 const MS_PER_TICK: u64 = 10;

@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, exec::CommandOutput};
+use stead_core::{Bytes, MacAddress};
 use stead_files::{state, state::StateError};
 use stead_machine::{
     MachineError, StandaloneMachine, backend,
@@ -23,8 +24,7 @@ use stead_machine::{
     machine::{Drive, Machine, Nic},
     stored, supervise,
 };
-use stead_model::{
-    Bytes, MacAddress,
+use stead_spec::{
     agent::ExecRequest,
     machine::{DiskArg, NicArg, NicKind},
 };
@@ -378,8 +378,8 @@ fn canonical(path: &Path) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stead_core::format;
     use stead_files::Lock;
-    use stead_model::format;
     use tokio::net::UnixListener;
 
     #[tokio::test]

@@ -16,9 +16,10 @@ use std::{
     path::Path,
     process::{Child, Command, Stdio},
 };
+use stead_core::NodeName;
 use stead_files::state::StateError;
 use stead_machine::{backend, host::HostFacts};
-use stead_model::{NodeName, machine::NicKind};
+use stead_spec::machine::NicKind;
 
 impl Detached {
     /// Returns the first `count` unused names of the form `NAME-1`, `NAME-2`, and so on.

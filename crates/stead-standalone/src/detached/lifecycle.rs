@@ -14,9 +14,9 @@ use crate::{
     },
 };
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
+use stead_core::NodeName;
 use stead_files::{Lock, state, state::StateError};
 use stead_machine::{StandaloneMachine, backend, host::HostFacts, supervise};
-use stead_model::NodeName;
 
 /// Time allowed for the supervisor's cleanup, on top of the machine's grace period.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -36,9 +36,9 @@ use std::{
     thread,
     time::Duration,
 };
+use stead_core::{Digest, NodeName};
 use stead_files::{Lock, state, state::StateError};
 use stead_machine::{Machine, MachineError, MachineState, StandaloneMachine, stored, supervise};
-use stead_model::{Digest, NodeName};
 
 /// How long to wait for the lock. This is long enough for another command that holds the lock to start a supervisor.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

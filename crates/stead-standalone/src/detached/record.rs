@@ -6,10 +6,8 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::PathBuf};
-use stead_model::{
-    MachineFile,
-    format::{Format, Stored},
-};
+use stead_core::format::{Format, Stored};
+use stead_spec::MachineFile;
 
 /// The stored definition of a detached machine.
 #[derive(Debug, Serialize, Deserialize)]

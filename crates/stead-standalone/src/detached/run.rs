@@ -7,8 +7,8 @@ use crate::{
     error::{Result, StandaloneError},
     host::Host,
 };
+use stead_core::NodeName;
 use stead_machine::host::HostFacts;
-use stead_model::NodeName;
 
 /// The outcome of [`Detached::launch`].
 #[derive(Debug)]

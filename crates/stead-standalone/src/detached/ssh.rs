@@ -4,8 +4,8 @@ use super::Detached;
 use crate::error::{Result, StandaloneError};
 use std::{fs, path::PathBuf};
 use stead_files::{state, state::StateError};
-use stead_model::agent::ExecRequest;
 use stead_os::Program;
+use stead_spec::agent::ExecRequest;
 
 /// Runs sshd for one connection on stdin and stdout. Its keys are in /run and are regenerated after each boot.
 const SERVER: &str = r#"

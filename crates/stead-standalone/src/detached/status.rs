@@ -3,8 +3,9 @@
 use super::Detached;
 use crate::error::Result;
 use serde::Serialize;
+use stead_core::{Bytes, NodeName};
 use stead_machine::{MachinePhase, MachineState, backend, console, supervise};
-use stead_model::{Bytes, NodeName, cluster::Backend, machine::PublishArg};
+use stead_spec::{Backend, machine::PublishArg};
 
 /// The lifecycle phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

@@ -10,13 +10,14 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{os::unix::fs::MetadataExt, path::PathBuf, time::Duration};
+use stead_core::format::Plain;
 use stead_files::{Durability, Lock, state, state::StateError};
 use stead_machine::{
     StandaloneMachine, backend,
     machine::{Link, Machine},
     supervise,
 };
-use stead_model::{format::Plain, node::AGENT_PORT};
+use stead_spec::node::AGENT_PORT;
 
 impl Detached {
     pub(super) fn is_suspended(&self) -> bool {

@@ -10,8 +10,8 @@ use std::{
     path::Path,
     time::{Duration, Instant},
 };
+use stead_core::{Bytes, NodeName};
 use stead_machine::{Machine, backend, backend::Traffic};
-use stead_model::{Bytes, NodeName};
 
 /// The period over which CPU usage is measured.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(500);

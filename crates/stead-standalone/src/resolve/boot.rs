@@ -13,15 +13,15 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
+use stead_core::Digest;
 use stead_image::Store;
 use stead_machine::{
     disks,
     machine::{Drive, NodeFiles},
     node::compat::ImageNode,
 };
-use stead_model::{
-    Digest, MachineFile, Manifest, NodeSpec,
-    cluster::Backend,
+use stead_spec::{
+    Backend, MachineFile, Manifest, NodeSpec,
     node::{DATA_LABEL, NodeRevision, RootUpper},
 };
 
@@ -51,11 +51,11 @@ pub(super) fn kernel_boot(file: &MachineFile, base: &Path) -> Result<BootConfig>
     let kernel = readable("kernel", &base.join(file.kernel.as_deref().unwrap_or(Path::new(""))))?;
     let mut first = Vec::new();
     let read = File::open(&kernel).and_then(|kernel| kernel.take(BOOT_HEADER).read_to_end(&mut first));
-    let is_native = match stead_model::Architecture::HOST {
-        stead_model::Architecture::Amd64 => {
+    let is_native = match stead_core::Architecture::HOST {
+        stead_core::Architecture::Amd64 => {
             first.starts_with(b"\x7fELF") || first.get(0x202..0x206) == Some(b"HdrS")
         }
-        stead_model::Architecture::Arm64 => stead_image::kernel::arm64::is_image(&first),
+        stead_core::Architecture::Arm64 => stead_image::kernel::arm64::is_image(&first),
     };
     if read.is_ok() && !is_native {
         return Err(StandaloneError::NotAKernel(kernel));

@@ -11,8 +11,8 @@ use stead_machine::{
     disks,
     machine::{Drive, DriveFormat},
 };
-use stead_model::machine::DiskArg;
 use stead_os::{file_lock, qcow2};
+use stead_spec::machine::DiskArg;
 
 /// Serial prefix of user-supplied disks.
 pub(super) const DISK_SERIAL_PREFIX: &str = "disk";

@@ -7,12 +7,10 @@ use std::{
     os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
 };
+use stead_core::Bytes;
 use stead_machine::machine::{Extras, Owner};
-use stead_model::{
-    Bytes,
-    mounts::{HostMount, MountArg},
-};
 use stead_os::unix_listener;
+use stead_spec::mounts::{HostMount, MountArg};
 
 /// Maximum size of a metadata file in bytes. The guest kernel or Firecracker holds the entire file in memory.
 const MAX_METADATA_BYTES: u64 = 1 << 20;

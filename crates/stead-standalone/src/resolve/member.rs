@@ -5,9 +5,10 @@ use super::disk::DISK_SERIAL_PREFIX;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use stead_agent::Identity;
+use stead_core::ClusterName;
 use stead_machine::machine::Machine;
-use stead_model::{
-    ClusterName, NodeSpec,
+use stead_spec::{
+    NodeSpec,
     node::{EngineSpec, Interface},
     recipe::SystemSpec,
 };

@@ -20,6 +20,7 @@ use nic::{mac_seed, management_nic, resolve_nic};
 use node::node_spec;
 use params::MachineParams;
 use std::{os::unix::fs::chown, path::Path, thread};
+use stead_core::{Bytes, Digest};
 use stead_files::{Durability, state, state::StateError};
 use stead_machine::{
     Accelerator, backend, disks,
@@ -27,9 +28,8 @@ use stead_machine::{
     machine::{Drive, Machine, Nic},
     node::compat::CompatError,
 };
-use stead_model::{
-    Bytes, Digest, NodeSpec,
-    cluster::{Backend, BackendChoice},
+use stead_spec::{
+    Backend, BackendChoice, NodeSpec,
     machine::{GRACE_SECONDS, KEEP_SIZE},
     node::{DATA_LABEL, NodeRevision},
 };
@@ -80,7 +80,7 @@ impl ResolvedMachine {
         let usable = thread::available_parallelism().map_or(1, |n| n.get() as u32);
         let cpus = file.cpus.map_or(1, |cpus| cpus.count(usable));
         let memory = file.memory.map_or(DEFAULT_MEMORY, |memory| match memory {
-            stead_model::Memory::Amount(amount) => amount,
+            stead_core::Memory::Amount(amount) => amount,
             share => share.resolve(facts.memory).max(if params.image.is_some() {
                 MIN_IMAGE_MEMORY
             } else {

@@ -3,17 +3,17 @@
 use super::params::MachineParams;
 use crate::error::{Result, StandaloneError};
 use std::{fs, net::Ipv4Addr, os::unix::fs::FileTypeExt, path::Path};
+use stead_core::NodeName;
 use stead_machine::{
     backend,
     machine::{Link, Nic},
 };
-use stead_model::{
-    NodeName,
-    cluster::Backend,
+use stead_network::passt;
+use stead_spec::{
+    Backend,
     machine::{NicArg, NicKind, PublishArg},
     node::AGENT_PORT,
 };
-use stead_network::passt;
 
 pub(super) fn resolve_nic(at: usize, word: NicArg, seed: &str, params: MachineParams<'_>) -> Result<Nic> {
     let MachineParams { file, base, .. } = params;

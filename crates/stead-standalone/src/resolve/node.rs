@@ -4,18 +4,18 @@ use super::params::{Console, MachineParams, TerminalSize};
 use crate::error::Result;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeMap;
+use stead_core::ClusterName;
 use stead_machine::{
     backend,
     machine::{Link, MANAGEMENT_ADDRESS, Nic},
 };
-use stead_model::{
-    ClusterName, NodeSpec,
-    cluster::Backend,
+use stead_network::{kernel_net, passt};
+use stead_spec::{
+    Backend, NodeSpec,
     mounts::NodeMount,
     node::{Interface, NetworkSpec, RootUpper, Route},
     recipe::{Restart, Service, SystemSpec},
 };
-use stead_network::{kernel_net, passt};
 
 /// The cluster name for machines that are not cluster members. It is needed because a node spec and its certificates
 /// always name a cluster.
@@ -104,7 +104,7 @@ fn console_service(console: Console<'_>, backend: Backend) -> Option<Service> {
         }
         Console::Shell(terminal) => terminal,
     };
-    let tty = stead_model::Architecture::HOST.serial_console();
+    let tty = stead_core::Architecture::HOST.serial_console();
     // A serial line does not carry the terminal size.
     let size = terminal.map_or(String::new(), |TerminalSize { rows, columns }| {
         format!("stty rows {rows} cols {columns} </dev/{tty}; ")

@@ -6,7 +6,8 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
-use stead_model::{Digest, MachineFile, NodeName, node::AgentSpec};
+use stead_core::{Digest, NodeName};
+use stead_spec::{MachineFile, node::AgentSpec};
 
 /// The inputs for resolving a machine.
 #[derive(Debug, Clone, Copy)]

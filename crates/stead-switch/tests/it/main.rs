@@ -17,7 +17,7 @@ use std::{
     thread::JoinHandle,
     time::{Duration, Instant},
 };
-use stead_model::Failure;
+use stead_core::Failure;
 use stead_switch::{
     Options, Server, Stopper, SwitchError, control,
     control::{Status, control_path},

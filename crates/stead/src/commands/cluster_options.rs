@@ -11,15 +11,13 @@ use clap::{
 };
 use serde::de::DeserializeOwned;
 use stead_cluster::Record;
-use stead_machine::{backend, doctor};
-use stead_model::{
-    Bytes, ClusterName, ClusterSpec, EngineFacts, EngineKind, ImageName, KeyError, Memory,
-    cluster::{
-        BackendChoice, MAX_NODES,
-        template::{KUBERNETES_BASE_IMAGE, Template, default_image},
-    },
-    programs::kubernetes::KubernetesVersion,
+use stead_cluster_file::{
+    ClusterSpec, MAX_NODES,
+    template::{KUBERNETES_BASE_IMAGE, Template, default_image},
 };
+use stead_core::{Bytes, ClusterName, EngineFacts, EngineKind, ImageName, KeyError, Memory};
+use stead_machine::{backend, doctor};
+use stead_spec::{BackendChoice, programs::kubernetes::KubernetesVersion};
 
 pub const DEFAULT_NAME: &str = "dev";
 pub const DEFAULT_ENGINE: EngineKind = EngineFacts::INCUS.kind;

@@ -21,14 +21,12 @@ use stead_cluster::{
     state::volumes::{self, StoredVolume},
     up::UpRequest,
 };
+use stead_compose::{Probe, Project, PullPolicy, Purpose, Service, Storage};
+use stead_core::{ImageName, KeyError, NodeName, SpecError};
 use stead_image::build::container_node::{self, Kernel, Origin};
 use stead_machine::backend;
-use stead_model::{
-    ImageName, KeyError, NodeName, SpecError,
-    compose::{NodeImage, Probe, Project, PullPolicy, Purpose, Service, Storage},
-    oci::Reference,
-};
 use stead_os::chain;
+use stead_spec::{oci::Reference, program::NodeImage};
 
 /// The image from which nodes that are VMs get their kernel.
 const KERNEL_IMAGE: &str = "base";

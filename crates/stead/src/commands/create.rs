@@ -21,7 +21,7 @@ use stead_cluster::{
     preflight::runs_instances,
     up::{Consent, UpReport, UpRequest},
 };
-use stead_model::{ClusterName, EngineKind, ImageName};
+use stead_core::{ClusterName, EngineKind, ImageName};
 use stead_operations::{
     launch,
     snapshot::{Existing, SnapshotName},

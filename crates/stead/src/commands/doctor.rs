@@ -8,11 +8,12 @@ use crate::{
 };
 use clap::{Args, ValueEnum};
 use stead_cluster::preflight::{inspect_node, runs_instances};
+use stead_cluster_file::template::default_image;
+use stead_core::{EngineFacts, EngineKind, ImageName};
 use stead_machine::{
     doctor,
     doctor::{Check, Facts, Needs, Verdict},
 };
-use stead_model::{EngineFacts, EngineKind, ImageName, cluster::template::default_image};
 
 /// Check that this host has what a task needs, and suggest fixes.
 ///

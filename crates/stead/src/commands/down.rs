@@ -17,7 +17,7 @@ use stead_cluster::{
     plan::Deletion,
     state::volumes::{self, StoredVolume},
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Stop a cluster and delete its disks. A compose project's volumes are kept.
 ///

@@ -13,7 +13,7 @@ use stead_cluster::{
     Record,
     access::client_env::{self, ClientEnv},
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Print shell variables that point `incus`, `lxc` or `kubectl` at a cluster.
 ///

@@ -23,10 +23,8 @@ use std::{
 };
 use stead_agent::{Client, Event, ExecInput};
 use stead_cluster::{Record, access::remote};
-use stead_model::{
-    ClusterName, NodeName,
-    agent::{ExecRequest, TerminalSize},
-};
+use stead_core::{ClusterName, NodeName};
+use stead_spec::agent::{ExecRequest, TerminalSize};
 use tokio::{
     io::AsyncReadExt,
     signal::unix::{SignalKind, signal},

@@ -9,13 +9,10 @@ use crate::{
 };
 use clap::Args;
 use serde::de::{DeserializeOwned, IntoDeserializer, value};
+use stead_cluster_file::{FaultRule, fault_rule::When};
+use stead_core::{Bytes, ClusterName, NodeName, names::NameError};
 use stead_faults::{FaultState, ListedFault};
-use stead_model::{
-    Bytes, ClusterName, NodeName,
-    cluster::{FaultRule, fault_rule::When},
-    faults::{Bitrate, Call, CallError, Offset, Previous, Share, Time},
-    names::NameError,
-};
+use stead_spec::faults::{Bitrate, Call, CallError, Offset, Previous, Share, Time};
 
 /// Inject a fault into a node, process, disk or link, or partition the network
 ///
@@ -333,7 +330,7 @@ pub fn table(faults: &[ListedFault]) -> String {
         let cause = listed
             .triggered_by
             .as_ref()
-            .map(|cause| format!("; triggered by {}", stead_model::text::one_line(cause)));
+            .map(|cause| format!("; triggered by {}", stead_core::text::one_line(cause)));
         vec![listed.effect.clone(), listed.target.clone(), state + &cause.unwrap_or_default() + &error]
     };
     output::table(&["FAULT", "TARGET", "STATE"], &Vec::from_iter(faults.iter().map(row)))

@@ -8,8 +8,9 @@ use crate::{
     progress,
 };
 use clap::Args;
+use stead_cluster_file::FaultRule;
+use stead_core::ClusterName;
 use stead_faults::Selection;
-use stead_model::{ClusterName, cluster::FaultRule};
 
 /// End all faults of a cluster, or those of one target
 ///

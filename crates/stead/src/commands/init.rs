@@ -14,11 +14,11 @@ use std::{
     path::PathBuf,
 };
 use stead_cluster::{Record, create};
-use stead_model::{
-    ClusterName,
-    cluster::template::Template,
+use stead_cluster_file::{
     kind::{self, Converted},
+    template::Template,
 };
+use stead_core::ClusterName;
 use stead_scenario::Scenario;
 
 /// Write a commented cluster file to edit and pass to `stead up`.

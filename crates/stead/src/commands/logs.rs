@@ -11,7 +11,7 @@ use clap::Args;
 use futures_util::{StreamExt as _, future::try_join_all, stream};
 use stead_agent::Client;
 use stead_cluster::{access::remote, state::previous_logs};
-use stead_model::{ClusterName, NodeName};
+use stead_core::{ClusterName, NodeName};
 
 /// Show the logs of nodes, or of one of their services.
 ///

@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::Record;
-use stead_model::format::NewerFormat;
+use stead_core::format::NewerFormat;
 use stead_operations::status;
 
 /// List the clusters on this host.

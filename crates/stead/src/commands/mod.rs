@@ -52,7 +52,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_cluster::Host;
-use stead_model::text::excerpt;
+use stead_core::text::excerpt;
 
 /// The default state directory.
 const STATE_DIR: &str = "/var/lib/stead";

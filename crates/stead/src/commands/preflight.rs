@@ -4,9 +4,10 @@ use super::image::missing::{self, would_fetch};
 use crate::{cli::App, error::Result};
 use stead_cluster::Capability;
 use stead_cluster::preflight;
+use stead_cluster_file::ClusterSpec;
+use stead_core::ImageName;
 use stead_image::{builtin_recipe, kubernetes::containerd};
 use stead_machine::{doctor, doctor::Needs, host::HostFacts};
-use stead_model::{ClusterSpec, ImageName};
 
 /// Collects the host facts that take no time to collect.
 pub fn facts(app: &App) -> HostFacts {

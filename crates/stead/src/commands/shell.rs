@@ -8,7 +8,7 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::{ClusterError, Record, access::remote};
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Starts bash if the image has it, and sh otherwise.
 pub const LOGIN_SHELL: [&str; 3] =

@@ -7,14 +7,12 @@ use crate::{
 };
 use clap::Args;
 use std::fmt::Write;
-use stead_model::{
-    ClusterName, NodeName,
-    agent::{EngineState, NodeStatus, ServiceState},
-};
+use stead_core::{ClusterName, NodeName};
 use stead_operations::{
     status,
     status::{ClusterStatus, KubernetesRole},
 };
+use stead_spec::agent::{EngineState, NodeStatus, ServiceState};
 
 /// Show a cluster's nodes, engine, instances and injected faults.
 #[derive(Debug, Args)]

@@ -20,17 +20,18 @@ use stead_cluster::{
     Cluster, ClusterError, Plan, up as cluster,
     up::{Consent, Origin, UpReport, UpRequest},
 };
-use stead_machine::{doctor, doctor::Verdict, host};
-use stead_model::{
-    ClusterName, ClusterSpec, Failure as _, FailureKind, ImageName, NodeName, SpecError, Topology,
-    cluster::BackendChoice,
-    compose::{Purpose, is_compose_file},
+use stead_cluster_file::{ClusterSpec, Topology};
+use stead_compose::{Purpose, is_compose_file};
+use stead_core::{
+    ClusterName, Failure as _, FailureKind, ImageName, NodeName, SpecError,
     parameters::{Assignment, Parameters},
 };
+use stead_machine::{doctor, doctor::Verdict, host};
 use stead_operations::{
     archive, snapshot,
     status::{ClusterStatus, NodeLine},
 };
+use stead_spec::BackendChoice;
 
 pub const INTERRUPTED: Exit = Exit(FailureKind::Interrupted.exit_code());
 
@@ -480,7 +481,7 @@ pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: b
             [] if report.has_started_faults => "started the timeline of faults".to_owned(),
             [] if !report.plan.ends_faults.is_empty() => "no other changes".to_owned(),
             [] => "nothing to do".to_owned(),
-            applied => format!("applied {}", stead_model::text::one_line(applied.join(", "))),
+            applied => format!("applied {}", stead_core::text::one_line(applied.join(", "))),
         };
         app.output.print(format!("cluster {cluster}: {outcome} ({seconds:.1} s)\n"))?;
         return Ok(Exit::SUCCESS);

@@ -5,11 +5,11 @@ pub mod screen;
 
 use crate::output;
 use std::collections::BTreeMap;
+use stead_core::text::one_line;
 use stead_fleet::health::{
     Health, MemberLoss, Quorum,
     overview::{MemberView, Overview, PlanView},
 };
-use stead_model::text::one_line;
 use stead_placement::{Resource, load::Load, plan::Move};
 
 /// Width of a usage bar, in characters.

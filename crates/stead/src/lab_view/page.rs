@@ -120,7 +120,7 @@ pub fn elements(picture: &Picture<'_>, seen: &LabState) -> BTreeMap<String, Elem
 mod tests {
     use super::*;
     use std::{fs, process::Command};
-    use stead_model::{ClusterSpec, Topology};
+    use stead_cluster_file::{ClusterSpec, Topology};
 
     use stead_testkit::{skip::require_programs, stead_test};
 

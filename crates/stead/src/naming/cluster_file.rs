@@ -11,11 +11,10 @@ use crate::{
 };
 use std::path::Path;
 use stead_cluster::{Host, Layout, Record};
+use stead_cluster_file::{ClusterSpec, Role};
+use stead_compose::is_compose_file;
+use stead_core::{ClusterName, NodeName, parameters::Parameters, text::MAX_TEXT_BYTES};
 use stead_files::input;
-use stead_model::{
-    ClusterName, ClusterSpec, NodeName, cluster::Role, compose::is_compose_file, parameters::Parameters,
-    text::MAX_TEXT_BYTES,
-};
 use stead_operations::archive;
 
 /// Returns whether a word refers to a file. A valid cluster name never does, because it has no dot or slash.
@@ -47,7 +46,7 @@ pub fn resolve(context: &Context, host: &Host, file: &Path, is_destructive: bool
     }
     let mut spec = ClusterSpec::from_yaml(&shown, &text)?;
     if let Some(home) = context.tilde(directory) {
-        home.cluster(&mut spec);
+        spec.expand_home(home);
     }
     let name = spec.name.clone();
     let layout = host.any_layout(&name);

@@ -17,8 +17,8 @@ use crate::{
 use clap::{Arg, Command, error::ErrorKind};
 use std::{fs, io, path::PathBuf};
 use stead_cluster::{ClusterError, Host, Record, access::remote};
+use stead_core::{ClusterName, text::excerpt};
 use stead_files::state;
-use stead_model::{ClusterName, text::excerpt};
 use stead_operations::lab::Lab;
 
 /// Takes the place of a cluster name that is not known, so that the rest of the line can be checked.
@@ -235,7 +235,7 @@ mod tests {
     use crate::commands::{Cli, Subcommand};
     use clap::CommandFactory;
     use std::ffi::OsString;
-    use stead_model::ClusterSpec;
+    use stead_cluster_file::ClusterSpec;
 
     /// Returns the completed command line or the error, on a host with these clusters.
     fn completed(clusters: &[&str], line: &str) -> String {

@@ -31,7 +31,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_cluster::Host;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Parses command lines, and resolves the cluster that they select.
 pub struct Resolver<'a> {

@@ -6,7 +6,7 @@ use crate::{
 };
 use std::str::FromStr;
 use stead_cluster::{Host, access::remote};
-use stead_model::{ClusterName, NodeName};
+use stead_core::{ClusterName, NodeName};
 
 /// Node names, separated by commas. They are checked against the cluster later, so that the error can list its nodes.
 #[derive(Debug, Clone)]

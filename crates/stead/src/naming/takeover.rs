@@ -13,7 +13,7 @@ use stead_cluster::{
     up,
     up::{Consent, UpRequest},
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// A request to apply a file to a cluster that was brought up from another directory.
 pub struct Takeover {

@@ -8,7 +8,8 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
-use stead_model::{PodFile, pod::LAN_PORT, text};
+use stead_core::text;
+use stead_pod::file::{LAN_PORT, PodFile};
 use stead_testkit::stead_test;
 
 const RELEASE: &str = "lab";

@@ -7,7 +7,7 @@ use crate::bench::{
 };
 use anyhow::{Context, Result, bail};
 use std::{fs, path::Path, process::Command};
-use stead_model::{
+use stead_spec::{
     Recipe,
     recipe::{Base, Debian},
 };

@@ -9,7 +9,8 @@ use std::{
     io::{self, Read},
     path::{Path, PathBuf},
 };
-use stead_model::{Architecture, oci::Reference, text::one_line};
+use stead_core::{Architecture, text::one_line};
+use stead_spec::oci::Reference;
 
 /// Size limits for one JSON document and for all of them. Larger files are taken to be layers.
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;

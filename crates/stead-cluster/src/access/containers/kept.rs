@@ -64,7 +64,7 @@ fn remove_replaced(layout: &Layout) -> Result<(), ClusterError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::Architecture;
+    use stead_core::Architecture;
 
     fn archive(names: &[&str]) -> fs::File {
         let config = serde_json::json!({ "architecture": Architecture::HOST.name() });

@@ -12,8 +12,9 @@ use crate::{ClusterError, Events, Host, Layout, Record, access::remote, blocking
 use futures_util::future::join_all;
 use std::{os::unix::fs::FileExt as _, time::Duration};
 use stead_agent::{Client, Event};
-use stead_model::{ClusterName, NodeName, agent::ExecRequest, container_runtime::Runtime};
+use stead_core::{ClusterName, NodeName};
 use stead_os::poll::Poller;
+use stead_spec::{agent::ExecRequest, container_runtime::Runtime};
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// How long an import into a new node is retried, because its container runtime may still be starting.

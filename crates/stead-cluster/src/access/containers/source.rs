@@ -12,8 +12,8 @@ use std::{
     thread,
     time::Duration,
 };
+use stead_core::{Architecture, Failure, FailureKind};
 use stead_image::archive::compression::{Compression, decompressed};
-use stead_model::{Architecture, Failure, FailureKind};
 use stead_os::{CommandError, Program, chain, command};
 
 /// The timeout for looking up an image in Docker or podman.

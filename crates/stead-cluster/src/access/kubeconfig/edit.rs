@@ -4,7 +4,7 @@ use super::to_yaml;
 use serde_json::Value;
 use serde_saphyr::granit_parser::{Event, Parser, StructureStyle};
 use std::ops::Range;
-use stead_model::text;
+use stead_core::text;
 
 /// A YAML node and its bytes in the text.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use std::{
     future::pending,
     time::{Duration, Instant},
 };
-use stead_model::agent::CrashLoop;
+use stead_spec::agent::CrashLoop;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);

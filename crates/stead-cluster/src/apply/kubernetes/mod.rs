@@ -12,9 +12,10 @@ pub(crate) use crash_loop::watch as watch_crash_loops;
 use crate::{ClusterError, Events, error::Unhealthy, plan::desired::DesiredNode};
 use std::time::{Duration, Instant};
 use stead_agent::{Client, ClientError, Timeouts};
+use stead_cluster_file::ClusterSpec;
+use stead_core::NodeName;
 use stead_machine::backend;
-use stead_model::{
-    ClusterSpec, NodeName,
+use stead_spec::{
     agent::{FailureCause, NodeSettings, ReconcileRequest},
     kubernetes::KubernetesSpec,
 };

@@ -6,8 +6,9 @@
 use super::Member;
 use crate::{ClusterError, Events, apply::memory::Booted, blocking::blocking, plan::desired::DesiredNode};
 use std::fs;
+use stead_cluster_file::ClusterSpec;
 use stead_files::state;
-use stead_model::{ClusterSpec, NodeSpec, kubernetes::KubernetesSpec, node::NodeRevision};
+use stead_spec::{NodeSpec, kubernetes::KubernetesSpec, node::NodeRevision};
 
 /// The last revision that ignores policies by default.
 const LAST_OPT_IN: NodeRevision = NodeRevision::TRIGGERS;

@@ -10,13 +10,12 @@ use crate::{
 };
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
-use stead_model::{
-    ClusterSpec,
+use stead_cluster_file::{ClusterSpec, Cni};
+use stead_os::poll::backoff;
+use stead_spec::{
     agent::{ReadinessCheck, Unready},
-    cluster::Cni,
     kubernetes::ProxyMode,
 };
-use stead_os::poll::backoff;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

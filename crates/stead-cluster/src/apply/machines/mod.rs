@@ -14,13 +14,14 @@ use std::{
     time::Duration,
 };
 use stead_agent::Client;
+use stead_core::NodeName;
 use stead_files::{Lock, state};
 use stead_machine::{Machine, NodeMachine, TeardownError, backend::DiscardScope, disks, stored, supervise};
-use stead_model::{NodeName, NodeSpec, agent::StopRequest, node::DATA_LABEL};
 use stead_os::poll::Poller;
+use stead_spec::{NodeSpec, agent::StopRequest, node::DATA_LABEL};
 
 /// How long a node may take to stop its services.
-const STOP_SECONDS: u32 = stead_model::engine::LONGEST_STOP_SECONDS;
+const STOP_SECONDS: u32 = stead_core::engine::LONGEST_STOP_SECONDS;
 /// How long a machine may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(STOP_SECONDS as u64 + 5);
 /// How much longer hardware may take to power off.
@@ -203,7 +204,7 @@ mod tests {
         fixtures::{DATA, desired_state},
         plan::state_disk::FILE,
     };
-    use stead_model::EngineKind;
+    use stead_core::EngineKind;
 
     #[test]
     fn a_data_disk_that_is_added_to_the_file_takes_over_the_state() {

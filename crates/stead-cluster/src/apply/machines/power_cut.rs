@@ -10,11 +10,9 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::NodeName;
 use stead_machine::{MachinePhase, backend, backend::faults::Brake, stored, supervise};
-use stead_model::{
-    NodeName,
-    agent::{ExecRequest, LOG_DIRECTORIES},
-};
+use stead_spec::agent::{ExecRequest, LOG_DIRECTORIES};
 
 /// How long the logs of a VM or a remote instance may delay its power cut.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(3);

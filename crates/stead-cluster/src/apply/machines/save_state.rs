@@ -24,12 +24,15 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, Event};
+use stead_core::{
+    EngineFacts, NodeName,
+    format::{Format, Stored},
+};
 use stead_files::state;
 use stead_machine::{NodeMachine, stored::MachineDisk};
-use stead_model::{
-    EngineFacts, NodeName, NodeSpec,
+use stead_spec::{
+    NodeSpec,
     agent::{EngineState, ExecRequest},
-    format::{Format, Stored},
     node::DATA_LABEL,
 };
 

@@ -21,13 +21,14 @@ use std::{
     sync::Mutex,
     time::Duration,
 };
+use stead_core::NodeName;
 use stead_files::{Durability, state};
 use stead_machine::{NodeMachine, disks};
-use stead_model::{
-    NodeName, NodeSpec,
+use stead_os::{LoopDevice, Program, loop_device::Options};
+use stead_spec::{
+    NodeSpec,
     node::{Sharing, Volume},
 };
-use stead_os::{LoopDevice, Program, loop_device::Options};
 
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 

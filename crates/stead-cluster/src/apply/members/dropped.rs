@@ -7,7 +7,8 @@ use super::{Peer, engine_address, has_settled};
 use crate::{ClusterError, access::database::sql, apply::kubernetes, error::chain, plan::health};
 use std::time::Duration;
 use stead_agent::Client;
-use stead_model::{EngineFacts, agent::ResetRequest};
+use stead_core::EngineFacts;
+use stead_spec::agent::ResetRequest;
 
 /// Most nodes are online before the first check.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -33,16 +33,17 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, ClientError};
+use stead_core::{EngineKind, NodeName};
 use stead_files::state;
 use stead_machine::{NodeMachine, supervise};
-use stead_model::{
-    EngineKind, NodeName, NodeSpec,
+use stead_os::poll::Poller;
+use stead_spec::{
+    NodeSpec,
     agent::{
         EngineState, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest, RestoreMemberRequest,
         Token,
     },
 };
-use stead_os::poll::Poller;
 
 /// How many times a node tries to join before `up` fails.
 const JOIN_ATTEMPTS: u32 = 3;

@@ -8,6 +8,7 @@ use crate::{
     Cluster, ClusterError, Events,
     access::{agent_shell::AgentTransport, client_env},
 };
+use stead_core::{EngineFacts, NodeName};
 use stead_fleet::{
     access::{Redirect, Transport, VerifiedShell},
     shell::Shell,
@@ -18,7 +19,6 @@ use stead_instance::{
     mover::Mover,
     volumes::{Volumes, find_kept},
 };
-use stead_model::{EngineFacts, NodeName};
 use stead_os::chain;
 
 /// The engine's API and a shell on the members, for the moves of one node.

@@ -11,7 +11,7 @@ use futures_util::future::select_ok;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use stead_agent::Client;
-use stead_model::{
+use stead_core::{
     EngineFacts, NodeName,
     engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
 };

@@ -2,7 +2,7 @@
 
 use crate::plan::desired::Desired;
 use std::path::{Path, PathBuf};
-use stead_model::NodeSpec;
+use stead_spec::NodeSpec;
 
 /// The target and the source of each mount of one member.
 type Mounts<'a> = Vec<(&'a Path, &'a Path)>;

@@ -14,6 +14,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
+use stead_cluster_file::ClusterSpec;
+use stead_core::{Digest, Failure as _, FailureKind, NodeName};
 use stead_files::state;
 use stead_image::{
     ImageError, Progress, Store,
@@ -23,8 +25,8 @@ use stead_image::{
     },
 };
 use stead_machine::NodeMachine;
-use stead_model::{
-    ClusterSpec, Digest, Failure as _, FailureKind, Manifest, NodeName,
+use stead_spec::{
+    Manifest,
     kubernetes::{Bootstrap, KubernetesSpec},
     programs::kubernetes::{ALL, API_SERVER, CONTROL_PLANE, KUBEADM, KUBELET, KubernetesVersion, NODE},
 };
@@ -200,7 +202,7 @@ fn skew(is_control_plane: bool, found: &Versions, api: &KubernetesVersion) -> Ve
 mod tests {
     use super::*;
     use crate::fixtures::desired_state;
-    use stead_model::EngineKind;
+    use stead_core::EngineKind;
 
     /// Returns all programs with version 1.37.2, except for `others`. An empty version removes the program.
     fn programs(others: &[(&str, &str)]) -> Versions {

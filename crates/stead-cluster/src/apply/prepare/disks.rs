@@ -7,9 +7,10 @@ use crate::{
     error::RequestError,
     plan::{desired::Desired, state_disk},
 };
+use stead_core::Bytes;
 use stead_files::state;
 use stead_machine::{NodeMachine, stored::MachineDisk, supervise};
-use stead_model::{Bytes, NodeSpec};
+use stead_spec::NodeSpec;
 
 /// Fails if a cluster has no record (`cluster.json`) but its nodes have disks. The record is written before any disk is
 /// created, so in that case the record has been lost.

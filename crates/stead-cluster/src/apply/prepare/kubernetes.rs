@@ -7,12 +7,13 @@ use crate::{
     plan::desired::Desired,
 };
 use std::fs;
+use stead_core::EngineKind;
 use stead_image::{
     Store,
     kernel::config::{Config, Setting},
 };
 use stead_machine::node::compat::ImageNode;
-use stead_model::{EngineKind, Manifest, kubernetes::ProxyMode, node::NodeRevision};
+use stead_spec::{Manifest, kubernetes::ProxyMode, node::NodeRevision};
 
 /// Returns the value of [`Record::machine_resources`]: that of the existing record, or for a new cluster, whether all of
 /// its images support it.

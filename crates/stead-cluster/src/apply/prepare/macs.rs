@@ -2,9 +2,9 @@
 //! when an earlier link is removed from the cluster file.
 
 use crate::plan::desired::Desired;
+use stead_cluster_file::GENERATED_MAC_PREFIX;
 use stead_files::state;
 use stead_machine::{NodeMachine, stored::MachineNic, supervise};
-use stead_model::cluster::GENERATED_MAC_PREFIX;
 
 /// Returns whether two NICs differ at most in the network's position within their generated address.
 fn is_renumbered(old: &MachineNic, new: &MachineNic) -> bool {

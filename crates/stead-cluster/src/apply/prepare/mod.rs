@@ -22,13 +22,12 @@ use crate::{
 };
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
+use stead_cluster_file::{ClusterSpec, ResolvedNode, Targets, Topology};
+use stead_core::{Digest, EngineKind, NodeName};
 use stead_files::state;
 use stead_image::Store;
 use stead_machine::supervise;
-use stead_model::{
-    ClusterSpec, Digest, EngineKind, Manifest, NodeName, Topology, cluster::ResolvedNode, cluster::Targets,
-    node::Interface, recipe::OverlaySource,
-};
+use stead_spec::{Manifest, node::Interface, recipe::OverlaySource};
 
 /// Default MTU for a network on a remote. Tunnels between members use up to 70 of the usual 1500 bytes. Incus uses the
 /// same default.
@@ -73,7 +72,7 @@ fn check_faults(record: &Record, desired: &Desired) -> Result<(), RequestError> 
         });
         targets.timeline(&record.spec.faults)
     });
-    checked.map(drop).map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })
+    checked.map(drop).map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })
 }
 
 pub(crate) async fn prepare(
@@ -185,8 +184,7 @@ pub(crate) async fn prepare(
     kubernetes::check_ipvs(&desired).await?;
     disks::keep_larger(&layout, &mut desired, events);
     state_disk::add(&mut desired);
-    let is_chosen =
-        record.spec.resolve().iter().any(|node| node.backend == stead_model::cluster::BackendChoice::Auto);
+    let is_chosen = record.spec.resolve().iter().any(|node| node.backend == stead_spec::BackendChoice::Auto);
     Ok(Prepared {
         layout,
         record,
@@ -236,7 +234,7 @@ async fn refuse_orphans(layout: &Layout) -> Result<(), ClusterError> {
 
 /// Removes IPv6 from the cluster file, for a host kernel that does not support it.
 fn disable_ipv6(spec: &mut ClusterSpec, events: &Events) -> Result<(), ClusterError> {
-    let had = spec.remove_ipv6().map_err(|stead_model::cluster::Ipv6OnlyNetwork(network)| {
+    let had = spec.remove_ipv6().map_err(|stead_cluster_file::Ipv6OnlyNetwork(network)| {
         RequestError::Ipv6Disabled { cluster: spec.name.clone(), network: network.to_string() }
     })?;
     if had {

@@ -5,12 +5,10 @@ pub(crate) mod slots;
 use crate::{ClusterError, Events, Host, error::RebootError, plan::RebootOptions};
 use std::time::Duration;
 use stead_agent::Client;
+use stead_core::ClusterName;
 use stead_machine::{NodeMachine, backend, supervise};
-use stead_model::{
-    ClusterName,
-    agent::{EngineState, NodePhase, StopRequest},
-};
 use stead_os::poll::Poller;
+use stead_spec::agent::{EngineState, NodePhase, StopRequest};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the engine may take to report whether the node is still a member.

@@ -5,9 +5,10 @@
 use crate::{ClusterError, Events, Host, error::RebootError};
 use std::time::Duration;
 use stead_agent::{Client, Event};
+use stead_core::{Digest, ImageName};
 use stead_image::boot_media::BootImage;
-use stead_model::{Digest, ImageName, agent::ExecRequest, metal::SlotStatus};
 use stead_os::poll::Poller;
+use stead_spec::{agent::ExecRequest, metal::SlotStatus};
 use tokio::{fs::File, io::AsyncReadExt};
 
 /// The node's `stead-node` binary. PID 1 keeps it open, so this path always works.

@@ -4,7 +4,7 @@
 use super::{Flaw, Order};
 use crate::plan::{Action, Deletion, DeletionKind, Plan, StopMode, desired::Desired, observed::Observed};
 use std::collections::BTreeSet;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 pub(super) fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
     let (mut deleted, mut joining, mut replaced) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());

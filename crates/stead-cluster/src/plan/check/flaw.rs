@@ -1,7 +1,7 @@
 //! The ways in which a plan can fail verification.
 
 use crate::plan::StepId;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// A rule that a plan violates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -2,8 +2,8 @@
 
 use super::Flaw;
 use crate::plan::Plan;
+use stead_core::NodeName;
 use stead_machine::NodeMachine;
-use stead_model::NodeName;
 
 /// Checks that every machine that starts on a clustered remote is assigned to one of `remote_members`, and that no
 /// other machine is. The list is empty if the remote is a single server.
@@ -29,8 +29,8 @@ mod tests {
         fixtures::{desired_state, name},
         plan::{observed::Observed, plan},
     };
+    use stead_core::EngineKind;
     use stead_machine::machine::Hosting;
-    use stead_model::EngineKind;
 
     #[test]
     fn exactly_the_nodes_that_start_on_a_clustered_remote_have_a_member() {

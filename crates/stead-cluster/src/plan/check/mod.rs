@@ -39,10 +39,10 @@ use crate::plan::{
 };
 use order::Order;
 use std::collections::BTreeSet;
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_spec::{
+    DATA_SERIAL,
     agent::{EngineState, NodePhase},
-    cluster::DATA_SERIAL,
     kubernetes::TaintEffect,
     node::EngineRole,
 };

@@ -8,7 +8,8 @@ use crate::plan::{
     observed::Observed,
 };
 use std::collections::BTreeMap;
-use stead_model::{NodeName, cluster::DATA_SERIAL};
+use stead_core::NodeName;
+use stead_spec::DATA_SERIAL;
 
 pub(super) fn check(
     plan: &Plan,

@@ -12,8 +12,9 @@ use crate::{
     },
 };
 use proptest::{prelude::*, test_runner::RngSeed};
+use stead_core::{Digest, EngineKind};
 use stead_image::kubernetes::{Binary, BinaryLayer};
-use stead_model::{Digest, EngineKind, agent::EngineState};
+use stead_spec::agent::EngineState;
 
 const NODES: [&str; 5] = ["node1", "node2", "node3", "node4", "node5"];
 

@@ -1,10 +1,9 @@
 //! The data disk and the persistent root that members get unless the cluster file declines them.
 
 use super::Record;
-use stead_model::{
-    Bytes,
-    cluster::{DATA_SERIAL, Disk, DiskRole, ResolvedNode},
-};
+use stead_cluster_file::{Disk, ResolvedNode};
+use stead_core::Bytes;
+use stead_spec::{DATA_SERIAL, DiskRole};
 
 /// The size of the sparse file, as with `stead create`.
 const SIZE: Bytes = Bytes::gib(20);
@@ -43,7 +42,7 @@ impl Record {
 mod tests {
     use super::*;
     use serde_json::json;
-    use stead_model::ClusterSpec;
+    use stead_cluster_file::ClusterSpec;
 
     /// Describes each node as its disks, followed by `/` if it has a persistent root.
     fn disks(engine: &str, keys: &str, default_disks: bool) -> Vec<String> {

@@ -13,11 +13,11 @@ use crate::{
     instance::power,
 };
 use serde::{Deserialize, Serialize};
+use stead_core::format::{Format, Stored};
 use stead_incus::{
     requests::instances::{InstanceSource, NewInstance},
     types::{Config, Devices, Instance, InstanceKind, InstancePut},
 };
-use stead_model::format::{Format, Stored};
 
 /// The key in the copy's configuration that holds [`Saved`] while a restore is in progress.
 const SAVED: &str = "user.stead.restoring";

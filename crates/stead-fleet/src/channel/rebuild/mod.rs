@@ -14,14 +14,14 @@ use crate::instance::{id_of, operations::is_busy, own, power};
 use copy::name_of_probe;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use stead_core::{
+    format::{Format, Stored},
+    instance::CHANNEL,
+};
 use stead_incus::{
     Client, Error, Feature,
     requests::instances::{InstanceSource, StateAction},
     types::{Image, Instance},
-};
-use stead_model::{
-    format::{Format, Stored},
-    instance::CHANNEL,
 };
 use stead_os::{chain, poll::Poller};
 use stead_placement::snapshot::InstanceId;
@@ -108,7 +108,7 @@ fn data_blocker(instance: &Instance) -> Option<String> {
         Some("its root disk may hold data; set user.stead.rebuild=true if the disk is disposable".to_owned())
     } else if instance.ephemeral {
         Some("it is ephemeral, so stopping it would delete it".to_owned())
-    } else if stead_model::instance::protects(instance.setting("security.protection.delete")) {
+    } else if stead_core::instance::protects(instance.setting("security.protection.delete")) {
         Some("it has security.protection.delete set".to_owned())
     } else if snapshots > 0 {
         Some(format!(

@@ -35,7 +35,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 use stead_os::PathError;
 use stead_placement::snapshot::MemberName;
 

@@ -19,10 +19,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
+use stead_core::instance::{IDENTITY, UNPROVEN};
+use stead_core::text::one_line;
 use stead_incus::should_run;
 use stead_incus::types::Instance;
-use stead_model::instance::{IDENTITY, UNPROVEN};
-use stead_model::text::one_line;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Values of `storage_volumes.type`. The remaining type is the cached image, which the engine creates on demand.

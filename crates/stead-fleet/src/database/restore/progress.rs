@@ -7,8 +7,8 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
+use stead_core::format::{Format, Stored};
 use stead_files::Durability;
-use stead_model::format::{Format, Stored};
 use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::{InstanceId, MemberName};
 
@@ -63,7 +63,7 @@ impl Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::format;
+    use stead_core::format;
 
     #[test]
     fn a_record_without_running_instances_opens() {

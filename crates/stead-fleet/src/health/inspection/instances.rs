@@ -18,8 +18,8 @@ use crate::{
 };
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
+use stead_core::instance::{IDENTITY, UNPROVEN};
 use stead_incus::{Dialect, Scope, requests::instances::Detail, should_run::ShouldRun, types::Instance};
-use stead_model::instance::{IDENTITY, UNPROVEN};
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// The instances that have processes, by member. Members without shell access are missing.

@@ -33,16 +33,16 @@ use crate::{
 use jiff::Zoned;
 use serde::Serialize;
 use std::{collections::BTreeSet, time::Duration};
+use stead_core::{
+    Failure, FailureKind,
+    instance::{CLUSTER_GROUP, is_true},
+};
 use stead_incus::{
     Client, Dialect,
     mobility::{MoveBlocker, is_dependent},
     requests::instances,
     should_run::ShouldRun,
     types::{Config, Devices, Instance},
-};
-use stead_model::{
-    Failure, FailureKind,
-    instance::{CLUSTER_GROUP, is_true},
 };
 use stead_os::chain;
 use stead_placement::{

@@ -30,13 +30,13 @@ use crate::{
 use remaining::Shutdown;
 use serde::Serialize;
 use std::{collections::BTreeSet, fmt};
+use stead_core::{Failure, FailureKind, format::FormatError};
 use stead_incus::{
     Client, Error,
     mobility::MoveBlocker,
     requests::cluster::MemberAction,
     types::{Member, MemberPut},
 };
-use stead_model::{Failure, FailureKind, format::FormatError};
 use stead_placement::{
     plan::{Finding, Move, Plan, Violation},
     snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},

@@ -14,6 +14,7 @@ use crate::{
     maintenance::{record, record::EvacuationRecord},
 };
 use std::{collections::BTreeSet, time::Duration};
+use stead_core::instance::EVACUATE;
 use stead_incus::{
     Client, Error, Feature, Scope,
     mobility::MoveRules,
@@ -24,7 +25,6 @@ use stead_incus::{
     types::{Config, Devices, Instance},
 };
 use stead_instance::drain::{self, ORIGIN};
-use stead_model::instance::EVACUATE;
 use stead_os::chain;
 use stead_placement::snapshot::{InstanceId, MemberName};
 

@@ -6,7 +6,7 @@ use crate::{
     shell::{ShellError, WRONG_HOST_HINT},
     upgrade::{AccessError, OPTIONS_DIFFER_HINT, RESUME_HINT},
 };
-use stead_model::{Failure, FailureKind};
+use stead_core::{Failure, FailureKind};
 use stead_os::PathError;
 use stead_placement::snapshot::MemberName;
 

@@ -8,7 +8,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_model::format::{Format, Stored};
+use stead_core::format::{Format, Stored};
 use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
 

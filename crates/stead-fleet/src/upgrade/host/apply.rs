@@ -36,8 +36,8 @@ use std::{
     process::{ExitStatus, Stdio},
     time::Duration,
 };
+use stead_core::{Failure, FailureKind};
 use stead_incus::{Client, Endpoint, Feature};
-use stead_model::{Failure, FailureKind};
 use stead_os::{PathError, poll::Poller};
 use stead_placement::snapshot::{InstanceId, MemberName};
 use tokio::sync::watch;

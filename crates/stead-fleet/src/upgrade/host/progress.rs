@@ -4,7 +4,7 @@ use super::plan::{Step, Turn, UpgradeOptions};
 use crate::upgrade::progress::ProgressFile;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
-use stead_model::format::{Format, Stored};
+use stead_core::format::{Format, Stored};
 use stead_placement::snapshot::MemberName;
 
 /// File name extension of a progress file.

@@ -1,12 +1,12 @@
 //! Tests the moves of `scale` and of pods, which have neither fleet's planner nor its preflight check.
 
 use super::{placement_of, unbalanced_cluster};
+use stead_core::instance::{DROP_LINKS_AND_ACLS, PIN, RETURNS_TO, UNPROVEN};
 use stead_incus::{Dialect, requests::instances::NewInstance, types::Config};
 use stead_instance::{
     drain::{self, DrainError},
     mover::{Move, Mover},
 };
-use stead_model::instance::{DROP_LINKS_AND_ACLS, PIN, RETURNS_TO, UNPROVEN};
 use stead_placement::snapshot::InstanceId;
 use stead_testkit::fake::{Fake, Usage};
 

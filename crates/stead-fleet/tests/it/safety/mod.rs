@@ -14,6 +14,7 @@ use std::{
     path::Path,
     time::{Duration, Instant},
 };
+use stead_core::instance::UNPROTECTED_MOVE;
 use stead_fleet::{
     instance::power::Power,
     maintenance::repair::{Finding, Task, repair},
@@ -36,7 +37,6 @@ use stead_incus::{
     },
     types::Config,
 };
-use stead_model::instance::UNPROTECTED_MOVE;
 use stead_placement::{
     Policy,
     snapshot::{InstanceId, MemberName},

@@ -6,9 +6,9 @@ use super::{
     placement_of, rebalanced, unbalanced_cluster,
 };
 use std::fs;
+use stead_core::instance::UNPROTECTED_MOVE;
 use stead_fleet::maintenance::evacuation::EvacuationError;
 use stead_incus::{requests::instances::NewInstance, types::Config};
-use stead_model::instance::UNPROTECTED_MOVE;
 use stead_testkit::fake::{Fake, Fault};
 
 fn stops(fake: &Fake) -> usize {

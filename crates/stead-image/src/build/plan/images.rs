@@ -10,8 +10,8 @@ use crate::{
     store::{Scratch, Store, inputs::Inputs, steps::Steps},
 };
 use std::path::{Path, PathBuf};
-use stead_model::{
-    Architecture, Digest,
+use stead_core::{Architecture, Digest};
+use stead_spec::{
     manifest::ContainerImage,
     oci::{ImageSource, Reference},
     recipe::RecipeKind,

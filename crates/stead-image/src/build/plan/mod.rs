@@ -29,8 +29,9 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Architecture, Artifact, Digest, ImageName, Manifest, Recipe,
+use stead_core::{Architecture, Digest, ImageName};
+use stead_spec::{
+    Artifact, Manifest, Recipe,
     recipe::{Base, Debian, Kernel, OverlayOptions, RecipeKind},
 };
 

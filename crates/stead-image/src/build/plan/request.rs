@@ -11,10 +11,9 @@ use std::{
     env, fs, io,
     path::{Path, PathBuf},
 };
+use stead_core::{Architecture, Home, ImageName, KeyError, text::MAX_TEXT_BYTES};
 use stead_files::input;
-use stead_model::{
-    Architecture, Home, ImageName, KeyError, Parent, Recipe, RecipeFile, recipe::Base, text::MAX_TEXT_BYTES,
-};
+use stead_spec::{Parent, Recipe, RecipeFile, recipe::Base};
 
 /// The maximum number of ancestors of a recipe.
 const MAX_ANCESTORS: usize = 16;
@@ -167,7 +166,7 @@ impl Loader<'_> {
         let home = home.as_deref().map(|home| Home(Path::new(home)));
         let resolve = |parent| {
             let mut recipe = file.resolve(parent).map_err(ImageError::Recipe)?;
-            home.into_iter().for_each(|home| home.recipe(&mut recipe));
+            home.into_iter().for_each(|home| recipe.expand_home(home));
             Ok::<_, ImageError>(recipe)
         };
         let (recipe, written, mut lineage, mut warnings) = match self.parent(file, path, home)? {

@@ -4,10 +4,8 @@
 
 use super::{base_key_prefix, json};
 use crate::{debian, digest::Key};
-use stead_model::{
-    Architecture, Digest, ImageName,
-    recipe::{Base, Debian, RecipeKind},
-};
+use stead_core::{Architecture, Digest, ImageName};
+use stead_spec::recipe::{Base, Debian, RecipeKind};
 
 /// One run of mmdebstrap. Each stage but the first adds packages to the result of the previous one.
 #[derive(Debug, Clone, PartialEq)]
@@ -68,7 +66,7 @@ fn sorted(debian: &Debian) -> Debian {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::Recipe;
+    use stead_spec::Recipe;
 
     /// Each argument is the inside of a `base.debian` map, or `scratch`. The recipes are named r0, r1 and so on.
     fn stages(bases: &[&str]) -> Vec<Stage> {

@@ -18,7 +18,7 @@ use std::{
     thread::{self, JoinHandle},
     time::Duration,
 };
-use stead_model::{Digest, HttpUrl};
+use stead_core::{Digest, HttpUrl};
 
 /// How long a registry may take to resolve a tag that the cache already knows. containerd waits 30 s for a response.
 const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);

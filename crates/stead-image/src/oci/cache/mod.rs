@@ -22,11 +22,8 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Digest,
-    container_runtime::{CacheSpec, Credentials, RegistrySpec},
-    http_proxy::HttpProxy,
-};
+use stead_core::{Digest, http_proxy::HttpProxy};
+use stead_spec::container_runtime::{CacheSpec, Credentials, RegistrySpec};
 
 /// How one cluster uses the cache.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,9 +11,10 @@ use hyper::body::Frame;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use std::{io, sync::Arc};
+use stead_core::Digest;
 use stead_http::server::{Limits, serve_connection};
-use stead_model::{Digest, container_runtime::CACHE_TOKEN_HEADER};
 use stead_os::{chain, note};
+use stead_spec::container_runtime::CACHE_TOKEN_HEADER;
 use tokio::{net::TcpStream, sync::mpsc, task::spawn_blocking};
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;

@@ -14,7 +14,7 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
 };
-use stead_model::oci::Reference;
+use stead_spec::oci::Reference;
 
 /// A place from which an image is pulled, or to which it is pushed.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use super::{
 use crate::oci::{INDEX_TYPES, MANIFEST_TYPES, MAX_JSON_BYTES};
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
-use stead_model::Digest;
+use stead_core::Digest;
 
 /// A blob download in progress.
 pub(crate) struct Download {

@@ -9,8 +9,8 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
+use stead_core::{Failure, FailureKind};
 use stead_http::forward_proxy::InvalidProxy;
-use stead_model::{Failure, FailureKind};
 use stead_os::CommandError;
 
 /// Maximum length of a registry's error message, in characters.

@@ -1,7 +1,7 @@
 //! The rules for following a `Location` header.
 
+use stead_core::Digest;
 use stead_http::forward_proxy::Server;
-use stead_model::Digest;
 use url::Url;
 
 /// Resolves a location against the URL of the request. A step from HTTPS to HTTP requires `allow_http`.

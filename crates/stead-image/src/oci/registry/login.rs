@@ -6,7 +6,7 @@ use super::{
     error::{RegistryError, Result},
 };
 use std::path::Path;
-use stead_model::container_runtime;
+use stead_spec::container_runtime;
 
 /// Returns the credentials for a registry (`HOST[:PORT]`) from an auth file, or else from the host's login. It blocks
 /// while a credential helper runs.

@@ -36,7 +36,7 @@ use self::{
     tls::Tls,
 };
 use ::http::{StatusCode, header};
-use stead_model::container_runtime;
+use stead_spec::container_runtime;
 use url::Url;
 
 const MAX_REDIRECTS: usize = 10;

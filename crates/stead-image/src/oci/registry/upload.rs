@@ -77,7 +77,7 @@ impl Registry {
         let response = self.request(Request { payload, ..Request::new(Method::PUT, url) })?;
         let stored = response.header("docker-content-digest").and_then(|digest| digest.parse().ok());
         self.finish(response, "the image manifest")?;
-        match stored.filter(|stored: &stead_model::Digest| *stored != image.digest) {
+        match stored.filter(|stored: &stead_core::Digest| *stored != image.digest) {
             Some(stored) => Err(RegistryError::Protocol {
                 registry: self.name(),
                 detail: format!(

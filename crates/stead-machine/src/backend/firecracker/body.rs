@@ -3,7 +3,7 @@
 
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use stead_model::{
+use stead_core::{
     MacAddress,
     rate_limit::{Limits, Rate},
 };

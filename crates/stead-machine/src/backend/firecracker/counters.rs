@@ -9,7 +9,7 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
-use stead_model::Bytes;
+use stead_core::Bytes;
 use stead_supervisor::{files, files::Durability};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader},

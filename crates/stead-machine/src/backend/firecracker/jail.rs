@@ -39,7 +39,7 @@ use std::{
     process::{Child, Command, Stdio},
     sync::Arc,
 };
-use stead_model::Bytes;
+use stead_core::Bytes;
 use stead_os::PathContext;
 use stead_supervisor::{child::SupervisedChild, sys, sys::ChildSetup};
 

@@ -14,8 +14,8 @@ use crate::{
 };
 use futures_util::future::LocalBoxFuture;
 use std::{fs, path::Path, time::Duration};
+use stead_core::format::Plain;
 use stead_files::Lock;
-use stead_model::format::Plain;
 use stead_os::{PathContext, chain, note, poll::Poller};
 use stead_supervisor::{files, files::Durability};
 use tokio::time::{Instant, sleep};

@@ -3,9 +3,9 @@
 
 use crate::Machine;
 use std::path::PathBuf;
+use stead_core::format::Plain;
 use stead_files::Durability;
 use stead_incus::types::Volume;
-use stead_model::format::Plain;
 use stead_os::{PathContext, PathError};
 
 /// Returns the member that holds one of the named volumes, unless they are all on shared storage.

@@ -10,15 +10,13 @@ use crate::machine::{Hosting, Machine};
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeMap, net::IpAddr};
+use stead_core::{Bytes, instance as settings};
 use stead_incus::{
     requests::instances::NewInstance,
     types::{Config, Devices, Network},
 };
-use stead_model::{
-    Bytes, instance as settings,
-    node::{NamespaceBoot, Neighbour},
-};
 use stead_network::BridgeSpec;
+use stead_spec::node::{NamespaceBoot, Neighbour};
 
 /// The config key that holds the owning cluster's ID, [`Hosting::owner`].
 pub(super) const OWNER: &str = "user.stead.owner";

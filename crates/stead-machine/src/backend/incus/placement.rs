@@ -8,8 +8,8 @@ use super::{
     remote::{RemoteClient, RemoteMachineError},
 };
 use crate::machine::{Hosting, Machine};
+use stead_core::format::Plain;
 use stead_incus::{Client, requests::instances::NewInstance};
-use stead_model::format::Plain;
 use stead_os::PathContext;
 
 /// Where a machine can start on a clustered remote.

@@ -17,13 +17,13 @@ use std::{
     os::fd::{AsFd, OwnedFd},
 };
 use stead_incus::{Client, Exec, requests::exec::Command};
-use stead_model::node::NODE_PROGRAM;
 use stead_network::{
     HostNetworkSpec, netlink,
     netlink::{Links, VethPeer},
     netns, relay,
 };
 use stead_os::Program;
+use stead_spec::node::NODE_PROGRAM;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

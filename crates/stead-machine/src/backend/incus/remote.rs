@@ -20,6 +20,7 @@ use std::{
     path::Path,
     time::{Duration, SystemTime},
 };
+use stead_core::{Bytes, RemoteName, format::Plain};
 use stead_incus::{
     Client, Error, Request, Scope, Source,
     client::image_fingerprint,
@@ -31,13 +32,9 @@ use stead_incus::{
     },
     types::{Config, ImageAlias, Instance, Member, Network, Volume, VolumePut},
 };
-use stead_model::{
-    Bytes, RemoteName,
-    format::Plain,
-    node::{LAYER_KEYS, NamespaceBoot, Neighbour},
-};
 use stead_network::HostNetworkSpec;
 use stead_os::{PathContext, PathError, chain, note, poll::poll_until};
+use stead_spec::node::{LAYER_KEYS, NamespaceBoot, Neighbour};
 use stead_supervisor::files::{Durability, wait_for_lock};
 use tokio::time::sleep;
 

@@ -20,8 +20,8 @@ use std::{
     time::Duration,
 };
 use stead_incus::{Client, Error, requests::instances::StateAction};
-use stead_model::node::AGENT_PORT;
 use stead_os::{chain, note};
+use stead_spec::node::AGENT_PORT;
 use tokio::{
     net::TcpListener,
     sync::watch,

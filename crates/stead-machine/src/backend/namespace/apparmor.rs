@@ -3,8 +3,8 @@
 use crate::{TeardownError, machine::Machine};
 use sha2::{Digest, Sha256};
 use std::{fs, path::Path};
-use stead_model::apparmor::{NAMESPACE_VARIABLE, namespace_path};
 use stead_os::{PathContext, hex};
+use stead_spec::apparmor::{NAMESPACE_VARIABLE, namespace_path};
 use stead_supervisor::teardown::Failures;
 
 /// Returns the environment variable that passes the name of the policy namespace to the node.

@@ -41,9 +41,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stead_model::{Bytes, mounts::EXPORT, node::NamespaceBoot};
+use stead_core::Bytes;
 use stead_network::{netns, passt};
 use stead_os::{LoopDevice, PathContext, cgroup::CgroupHandles};
+use stead_spec::{mounts::EXPORT, node::NamespaceBoot};
 use stead_supervisor::{
     child::SupervisedChild, files, files::Durability, sys, sys::ChildSetup, teardown::Failures,
 };

@@ -12,7 +12,7 @@ use std::{
     net::Ipv4Addr,
     os::fd::{AsFd, OwnedFd},
 };
-use stead_model::{NodeName, cluster::Publish, machine::PublishArg};
+use stead_core::NodeName;
 use stead_network::{
     PublishTarget, faults,
     forward::{Connector, Forwarder},
@@ -25,6 +25,7 @@ use stead_network::{
     passt::Uplink,
 };
 use stead_os::PathContext;
+use stead_spec::{Publish, machine::PublishArg};
 
 /// Creates the veths between the machine's bridges and its network namespace, `own`. Blocks the calling thread.
 pub(super) fn add_veths(machine: &Machine, own: &OwnedFd) -> Result<(), MachineError> {

@@ -4,7 +4,8 @@ use super::slots::set_address;
 use crate::machine::{Drive, Link, Nic};
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
-use stead_model::{MacAddress, machine::MachineType, rate_limit::Limits};
+use stead_core::{MacAddress, rate_limit::Limits};
+use stead_spec::machine::MachineType;
 
 /// A drive's device and the QEMU objects that must be created before it.
 #[derive(Debug, PartialEq)]
@@ -126,7 +127,7 @@ pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::rate_limit::Rate;
+    use stead_core::rate_limit::Rate;
 
     #[test]
     fn limits_add_a_throttle_node() {

@@ -2,8 +2,9 @@
 
 use crate::{MachineError, machine::Machine};
 use std::ffi::OsString;
-use stead_model::{machine::RngArg, rate_limit::Rate};
+use stead_core::rate_limit::Rate;
 use stead_os::qmp::Balloon;
+use stead_spec::machine::RngArg;
 
 /// The fw_cfg name of the metadata. The guest reads it from `/sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw`.
 const METADATA: &str = "opt/stead/metadata";
@@ -75,7 +76,7 @@ mod tests {
         machine::{Extras, Link, Nic, Owner},
         stored::tests::machine,
     };
-    use stead_model::Bytes;
+    use stead_core::Bytes;
 
     fn vm(extras: Extras) -> Machine {
         Machine { extras, ..machine(Accelerator::Tcg) }

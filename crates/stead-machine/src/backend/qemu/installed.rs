@@ -6,7 +6,7 @@
 use super::invocation::{Invocation, PROGRAM};
 use crate::host::Probed;
 use std::{collections::BTreeSet, fmt, time::Duration};
-use stead_model::Architecture;
+use stead_core::Architecture;
 use stead_os::Program;
 
 /// The oldest supported QEMU version. It is the first with `-netdev stream`, and Debian 12 ships it.

@@ -11,12 +11,12 @@ use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    Architecture,
+use stead_core::Architecture;
+use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
+use stead_spec::{
     machine::{MachineType, PublishArg},
     mounts::EXPORT,
 };
-use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
 
 /// The QEMU for this host. Machines always have the host's architecture.
 pub(crate) const PROGRAM: Tool = program(Architecture::HOST);

@@ -25,7 +25,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{Bytes, MacAddress, format::Plain, machine::MachineType};
+use stead_core::{Bytes, MacAddress, format::Plain};
 use stead_os::{
     PathContext,
     qmp::{
@@ -35,6 +35,7 @@ use stead_os::{
         Stop,
     },
 };
+use stead_spec::machine::MachineType;
 use stead_supervisor::{files, files::Durability};
 use tokio::time::timeout;
 
@@ -240,7 +241,7 @@ pub(super) async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), Machine
         Ok(_) => limited,
         // The drive was started without limits, so it has no throttle group.
         Err(QmpError::Rejected { .. }) => {
-            let rate = |rate: Option<stead_model::rate_limit::Rate>| rate.map_or(0, |rate| rate.per_second());
+            let rate = |rate: Option<stead_core::rate_limit::Rate>| rate.map_or(0, |rate| rate.per_second());
             let id = format!("/machine/peripheral/{}/virtio-backend", drive_id(drive));
             let (bps, iops) = (rate(drive.limits.bytes), rate(drive.limits.ops));
             execute(qmp, &BlockSetIoThrottle { id, bps, iops, ..BlockSetIoThrottle::default() }).await?;

@@ -51,7 +51,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
 };
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 use stead_network::{
     faults::VmNic,
     frame_relay,

@@ -6,7 +6,8 @@
 use crate::{Accelerator, machine::Machine};
 use serde_json::Value;
 use std::ops::Range;
-use stead_model::{Architecture, machine::MachineType};
+use stead_core::Architecture;
+use stead_spec::machine::MachineType;
 
 /// The slots of a `pc` machine that are not used by the chipset, RNG, balloon or display.
 const SLOTS: Range<u8> = 5..32;

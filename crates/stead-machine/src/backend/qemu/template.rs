@@ -28,7 +28,6 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::{cluster::Backend, node::Fork};
 use stead_os::{
     PathContext, PathError, command,
     qmp::{
@@ -36,6 +35,7 @@ use stead_os::{
         QueryMigrate, Quit, Stop,
     },
 };
+use stead_spec::{Backend, node::Fork};
 use stead_supervisor::child::SupervisedChild;
 use tokio::{
     io::{AsyncWriteExt, BufReader, copy_buf},

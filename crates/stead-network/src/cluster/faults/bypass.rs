@@ -10,7 +10,7 @@ use std::{
     net::{Ipv6Addr, SocketAddrV6},
     os::fd::AsFd,
 };
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 
 /// Returns the address of a port on the machine behind `device`, for a socket in the cluster's namespace. Blocks.
 pub fn bypass(netns: &str, device: &str, mac: MacAddress, port: u16) -> io::Result<SocketAddrV6> {

@@ -16,8 +16,8 @@ use std::{
     path::PathBuf,
     time::Duration,
 };
-use stead_model::faults::{PREPARATION, WireFaults};
 use stead_os::{chain, note};
+use stead_spec::faults::{PREPARATION, WireFaults};
 use stead_supervisor::{files, files::Durability};
 
 /// The interval for checking that faults are still in effect. They can stop applying if a userspace thread fails, or if

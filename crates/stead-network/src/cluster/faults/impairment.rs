@@ -17,11 +17,9 @@ use crate::{
 use rtnetlink::packet_route::link::LinkAttribute;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io, os::fd::BorrowedFd};
-use stead_model::{
-    MacAddress,
-    faults::{Faults, WireFaults},
-};
+use stead_core::MacAddress;
 use stead_os::{CommandError, Program, tap};
+use stead_spec::faults::{Faults, WireFaults};
 use stead_switch::netem::UserspaceNetem;
 
 /// The first character of helper link names. Network names start with a letter, so they cannot collide with helper link

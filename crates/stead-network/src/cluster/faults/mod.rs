@@ -31,11 +31,9 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{
-    faults::WireFaults,
-    format::{Format, Stored},
-};
+use stead_core::format::{Format, Stored};
 use stead_os::{PathContext, poll::Poller};
+use stead_spec::faults::WireFaults;
 use stead_supervisor::{files, files::Durability};
 
 /// How long the supervisor may take to apply a change. It normally takes a few milliseconds.

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
-use stead_model::{
+use stead_core::{
     NodeName,
-    faults::{Timing, WireFaults},
     format::{Format, Stored},
 };
+use stead_spec::faults::{Timing, WireFaults};
 
 /// The host side of a link between a machine and a network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -194,7 +194,7 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::faults::Faults;
+    use stead_spec::faults::Faults;
 
     fn wire(n: u8) -> Wire {
         Wire { name: format!("node{n}:eth1"), device: format!("v{n}"), bridge: "lan".into(), mtu: 1500 }

@@ -5,7 +5,7 @@
 
 use super::NatError;
 use crate::{firewall::LINK_PREFIX, nftables, nftables::Ruleset};
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 
 /// No cluster's table can have this name.
 pub(crate) const TABLE: &str = "stead-forwarding";

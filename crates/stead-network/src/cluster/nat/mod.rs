@@ -36,7 +36,7 @@ use std::{
     os::fd::{AsFd, BorrowedFd},
     path::{Path, PathBuf},
 };
-use stead_model::{
+use stead_core::{
     ClusterName,
     format::{Format, Stored},
 };

@@ -3,10 +3,8 @@ use bytes::Bytes;
 use rustix::process::{Pid, test_kill_process};
 use std::time::Duration;
 use stead_agent::{Event, ExecOutput};
-use stead_model::{
-    Failure,
-    agent::{ExecExit, ExecRequest, TerminalSize},
-};
+use stead_core::Failure;
+use stead_spec::agent::{ExecExit, ExecRequest, TerminalSize};
 use stead_testkit::wait::eventually_async;
 
 /// Timeout for each piece of output.

@@ -10,7 +10,7 @@ use stead_agent::{
     pki::OffsetDateTime,
     tls,
 };
-use stead_model::agent::{ErrorBody, ExecRequest, StopRequest};
+use stead_spec::agent::{ErrorBody, ExecRequest, StopRequest};
 use stead_testkit::wait::eventually_async;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

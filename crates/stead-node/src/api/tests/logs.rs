@@ -1,7 +1,7 @@
 use super::{code, node};
 use std::{fs, io::Write, time::Duration};
 use stead_agent::Chunks;
-use stead_model::Failure;
+use stead_core::Failure;
 use stead_testkit::wait::eventually_async;
 
 async fn text(mut chunks: Chunks) -> String {

@@ -23,8 +23,9 @@ use stead_agent::{
     client::DialFuture,
     pki::{ClusterCa, OffsetDateTime},
 };
-use stead_model::{
-    ClusterName, NodeName, NodeSpec,
+use stead_core::{ClusterName, NodeName};
+use stead_spec::{
+    NodeSpec,
     agent::{EventKind, NodePhase, ServiceState, ServiceStatus, StopRequest},
     node::AgentSpec,
 };
@@ -238,7 +239,7 @@ async fn engine_routes_return_404_without_an_engine() {
     let error = node.client.engine().await.unwrap_err();
     assert_eq!(code(&error), 404);
     assert_eq!(error.to_string(), "cannot read the engine status on n1: this node has no engine");
-    let request = stead_model::agent::JoinTokenRequest {
+    let request = stead_spec::agent::JoinTokenRequest {
         member: name("n2"),
         address: None,
         control_plane: false,

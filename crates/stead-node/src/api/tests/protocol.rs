@@ -4,9 +4,9 @@ use super::{ca, client, name, node};
 use bytes::BytesMut;
 use std::sync::{Arc, Mutex};
 use stead_agent::{ClientError, frame, frame::Frame, pki::OffsetDateTime, tls};
-use stead_model::{
-    Failure,
-    agent::{EventKind, ExecExit, JoinTokenRequest, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest},
+use stead_core::Failure;
+use stead_spec::agent::{
+    EventKind, ExecExit, JoinTokenRequest, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest,
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},

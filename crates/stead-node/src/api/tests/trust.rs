@@ -5,7 +5,8 @@ use stead_agent::{
     pki::{ClusterCa, OffsetDateTime},
     tls,
 };
-use stead_model::{ClusterName, agent::RenewalRequest};
+use stead_core::ClusterName;
+use stead_spec::agent::RenewalRequest;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

@@ -2,7 +2,7 @@
 
 use super::{IncusError, engine};
 use stead_incus::{Client, tls};
-use stead_model::agent::{Access, AccessRequest};
+use stead_spec::agent::{Access, AccessRequest};
 use tokio::sync::Mutex;
 
 /// Adds the client's certificate to the engine's trust store if needed, and returns a client configuration with one

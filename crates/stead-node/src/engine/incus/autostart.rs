@@ -11,9 +11,9 @@ use crate::{
     sys::{blocking::blocking, files},
 };
 use std::{collections::BTreeSet, fs, time::Duration};
+use stead_core::instance::is_true;
 use stead_incus::{requests::instances::StateAction, types::Instance};
-use stead_model::agent::{EngineState, EventKind};
-use stead_model::instance::is_true;
+use stead_spec::agent::{EngineState, EventKind};
 use tokio::time::{Instant, sleep};
 
 /// Name of the list in the engine's state directory.

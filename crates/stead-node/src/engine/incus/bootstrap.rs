@@ -14,11 +14,11 @@ use std::{
 use stead_incus::{
     Error, JoinToken, client::OPERATION_TIMEOUT, requests, requests::cluster::Join, types::Server,
 };
-use stead_model::{
+use stead_os::poll::{Poller, backoff};
+use stead_spec::{
     agent::{EngineState, EventKind},
     node::EngineRole,
 };
-use stead_os::poll::{Poller, backoff};
 use tokio::time::{Instant, sleep, timeout};
 
 /// A partially initialised engine that makes no progress for this long is reset, and the timeout doubles for the next

@@ -10,11 +10,11 @@ use std::{
     io::{Read, Seek, SeekFrom},
     path::{Path, PathBuf},
 };
-use stead_model::{
+use stead_os::command::PATH;
+use stead_spec::{
     agent::{ContainerFeatures, FeatureStatus, ServiceState, ServiceStatus},
     apparmor::{FILESYSTEM, PARSER},
 };
-use stead_os::command::PATH;
 use tokio::sync::Mutex;
 
 /// Contains `Y` if the kernel has AppArmor and it is active.

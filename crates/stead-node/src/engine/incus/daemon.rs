@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::EngineFacts;
+use stead_core::EngineFacts;
 use stead_os::poll::{Poller, backoff};
 use tokio::time::{Instant, sleep, timeout};
 

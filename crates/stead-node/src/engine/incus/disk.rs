@@ -98,7 +98,7 @@ fn is_system_disk(device: &Path) -> bool {
     let exclusive =
         OpenOptions::new().read(true).custom_flags(rustix::fs::OFlags::EXCL.bits() as i32).open(device);
     exclusive.is_err_and(|e| e.kind() == io::ErrorKind::ResourceBusy)
-        || matches!(crate::init::disks::probe_device(device), Ok(Filesystem { label, .. }) if label == stead_model::node::DATA_LABEL)
+        || matches!(crate::init::disks::probe_device(device), Ok(Filesystem { label, .. }) if label == stead_spec::node::DATA_LABEL)
 }
 
 /// Returns the UUID of the btrfs filesystem on the device, if any. Reads only 4 KiB.
@@ -278,7 +278,7 @@ mod tests {
     #[stead_test(files)]
     fn a_data_disk_is_not_mistaken_for_foreign_data() {
         let dir = tempfile::tempdir().unwrap();
-        for (label, content) in [(stead_model::node::DATA_LABEL, Content::System), ("photos", Content::Other)]
+        for (label, content) in [(stead_spec::node::DATA_LABEL, Content::System), ("photos", Content::Other)]
         {
             let file = dir.path().join(label);
             File::create(&file).unwrap().set_len(16 << 20).unwrap();

@@ -13,11 +13,10 @@ use std::{
     path::{Path, PathBuf},
     process::ExitStatus,
 };
-use stead_model::{
-    EngineKind,
+use stead_core::{EngineKind, text};
+use stead_spec::{
     agent::exits::{ExitLine, RECORDING},
     faults::Process,
-    text,
 };
 use tokio::{io::AsyncReadExt, net::unix::pipe};
 

@@ -6,8 +6,8 @@
 use super::members::PENDING;
 use crate::sys::files;
 use std::{io, path::Path};
+use stead_core::NodeName;
 use stead_incus::types::Member;
-use stead_model::NodeName;
 
 /// The description of a member that was still pending.
 const MARK: &str = "stead: the join was interrupted";

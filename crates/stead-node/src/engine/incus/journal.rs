@@ -7,10 +7,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    format,
-    format::{Format, FormatError, Stored},
-};
+use stead_core::format::{self, Format, FormatError, Stored};
 
 const FILE: &str = "stead-bootstrap.json";
 

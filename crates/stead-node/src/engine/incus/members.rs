@@ -2,9 +2,9 @@
 
 use super::{IncusError, chain, engine, moves::with_mover, retry::retry_transient, succession};
 use std::{net::SocketAddr, time::Duration};
+use stead_core::instance::RETURNS_TO;
 use stead_incus::{Client, Error, requests, tls, types::Member};
 use stead_instance::drain;
-use stead_model::instance::RETURNS_TO;
 use stead_os::poll::{Poller, poll_until};
 
 /// Timeout for probing a member. A running member completes the TLS handshake in milliseconds.

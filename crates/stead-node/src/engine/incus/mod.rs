@@ -51,12 +51,12 @@ use std::{
     },
     time::Duration,
 };
+use stead_core::NodeName;
 use stead_incus::{
     Client, Dialect, Endpoint, Error, requests,
     types::{Member, Server},
 };
-use stead_model::{
-    NodeName,
+use stead_spec::{
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, EventKind, InstanceStatus, JoinRequest,
         JoinTokenRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, Token,

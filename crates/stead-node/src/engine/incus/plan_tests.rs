@@ -2,10 +2,8 @@ use super::*;
 use crate::engine::incus::{preseed, preseed::PreseedError, scalars::ScalarRules};
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use stead_model::{
-    EngineKind,
-    node::{EngineRole, EngineSpec},
-};
+use stead_core::EngineKind;
+use stead_spec::node::{EngineRole, EngineSpec};
 
 fn spec(preseed: Value) -> EngineSpec {
     EngineSpec {

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use stead_incus::types::{Config, Devices};
-use stead_model::node::EngineSpec;
+use stead_spec::node::EngineSpec;
 
 /// Member-specific pool settings, which a member supplies when it joins. They are the same in Incus and LXD.
 pub(super) const MEMBER_POOL_KEYS: [&str; 6] =
@@ -253,7 +253,8 @@ impl Preseed {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use stead_model::{EngineKind, node::EngineRole};
+    use stead_core::EngineKind;
+    use stead_spec::node::EngineRole;
 
     fn spec(preseed: Value) -> EngineSpec {
         EngineSpec {

@@ -21,11 +21,9 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY};
 use stead_incus::{Dialect, Request, requests};
-use stead_model::{
-    agent::EventKind,
-    engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
-};
+use stead_spec::agent::EventKind;
 
 /// Name of the pool on the storage disk, which is also its filesystem label.
 const POOL: &str = "default";

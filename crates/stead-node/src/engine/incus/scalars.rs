@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value};
 use stead_incus::Dialect;
-use stead_model::preseed::RawScalar;
+use stead_spec::preseed::RawScalar;
 
 /// How the scalars in one section are decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

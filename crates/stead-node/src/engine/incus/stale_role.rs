@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::{collections::BTreeSet, ffi::OsStr, fs, sync::atomic::Ordering, time::Duration};
 use stead_incus::{Error, requests};
-use stead_model::agent::EngineState;
+use stead_spec::agent::EngineState;
 use tokio::time::{sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use super::{
     config::manifests::ManifestError,
 };
 use std::{io, path::PathBuf, time::Duration};
-use stead_model::{ClusterName, NodeName};
+use stead_core::{ClusterName, NodeName};
 use stead_os::CommandError;
 
 /// An operation on the Kubernetes engine failed.

@@ -52,8 +52,8 @@ use std::{
     sync::{Arc, Mutex, OnceLock, PoisonError},
     time::{Duration, SystemTime},
 };
-use stead_model::{
-    EngineFacts, NodeName,
+use stead_core::{EngineFacts, NodeName};
+use stead_spec::{
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, InstanceStatus, JoinRequest, JoinTokenRequest,
         Readiness, ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest,
@@ -233,7 +233,7 @@ impl Member {
         status
     }
 
-    fn add_services(&self, services: Vec<stead_model::recipe::Service>) {
+    fn add_services(&self, services: Vec<stead_spec::recipe::Service>) {
         if let Some(supervisor) = self.services.get() {
             supervisor.add(services);
         }
@@ -362,7 +362,7 @@ mod tests {
     use api::objects::{Node, decode};
     use requests::{NodeReadError, engine_state, pod_status};
     use serde_json::json;
-    use stead_model::kubernetes::PodNetwork;
+    use stead_spec::kubernetes::PodNetwork;
 
     fn node(ready: &str, unschedulable: bool) -> Result<Node, NodeReadError> {
         Ok(decode(&json!({

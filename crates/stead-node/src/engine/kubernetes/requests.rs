@@ -24,14 +24,14 @@ use super::{
 };
 use crate::{chain, sys::blocking::blocking};
 use std::{net::SocketAddr, sync::PoisonError, time::Duration};
-use stead_model::{
+use stead_os::poll::Poller;
+use stead_spec::{
     agent::{
         Access, AccessRequest, EngineState, EngineStatus, InstanceStatus, JoinTokenRequest,
         RemoveMemberRequest, Token,
     },
     kubernetes::{API_PORT, PodNetwork},
 };
-use stead_os::poll::Poller;
 use tokio::time::timeout;
 
 /// How long the API server may take to return the binding that makes a client an administrator.

@@ -17,11 +17,11 @@ use super::{FaultError, Task};
 use crate::{chain, handle::Handle};
 use sandbox::Sandbox;
 use std::{collections::BTreeMap, io, net::IpAddr, sync::Arc, time::Duration};
-use stead_model::{
+use stead_os::CommandError;
+use stead_spec::{
     agent::{EventKind, PodRule, TrafficEffect},
     faults::Process,
 };
-use stead_os::CommandError;
 use tokio::{sync::Mutex, time::sleep};
 
 /// How often to check whether a pod has a new network namespace, as it does after a kill.

@@ -1,7 +1,7 @@
 //! Converts the faults of a pod's traffic into an nftables script. Has no side effects.
 
 use std::net::IpAddr;
-use stead_model::{agent::TrafficEffect, faults::WireFaults, kubernetes::API_PORT};
+use stead_spec::{agent::TrafficEffect, faults::WireFaults, kubernetes::API_PORT};
 
 /// The interface that every network plugin gives a pod.
 pub(super) const INTERFACE: &str = "eth0";

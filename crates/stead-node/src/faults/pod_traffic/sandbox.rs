@@ -28,11 +28,11 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_model::{
+use stead_os::{Program, tap};
+use stead_spec::{
     agent::TrafficEffect,
     faults::{Process, WireFaults},
 };
-use stead_os::{Program, tap};
 use stead_switch::netem::UserspaceNetem;
 
 /// `ip` and `nft` normally take only milliseconds.

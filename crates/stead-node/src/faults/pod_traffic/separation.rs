@@ -6,12 +6,12 @@
 use super::sandbox::TIMEOUT;
 use crate::{handle::Handle, sys::command::run};
 use std::{collections::BTreeMap, net::IpAddr};
-use stead_model::{
+use stead_os::{CommandError, Program};
+use stead_spec::{
     NodeSpec,
     agent::{PodRule, TrafficEffect},
     kubernetes::PodNetwork,
 };
-use stead_os::{CommandError, Program};
 
 const TABLE: &str = "inet stead-separations";
 

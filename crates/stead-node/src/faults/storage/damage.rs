@@ -2,7 +2,7 @@
 
 use super::{Storage, random_below};
 use std::{collections::BTreeSet, fs::File, io, os::unix::fs::FileExt};
-use stead_model::faults::{Damage, FilePattern};
+use stead_spec::faults::{Damage, FilePattern};
 
 const CHUNK_BYTES: usize = 64 << 10;
 

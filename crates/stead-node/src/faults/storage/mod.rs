@@ -13,8 +13,8 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::node::RootUpper;
 use stead_os::mountinfo::{self, Mount};
+use stead_spec::node::RootUpper;
 
 const PAGE_BYTES: u64 = 4096;
 /// The most directory entries that one fault looks at.

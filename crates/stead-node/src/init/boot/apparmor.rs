@@ -10,8 +10,8 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::apparmor::{FILESYSTEM, NAMESPACE_VARIABLE, PARSER, namespace_path};
 use stead_os::{PathContext, PathError};
+use stead_spec::apparmor::{FILESYSTEM, NAMESPACE_VARIABLE, PARSER, namespace_path};
 
 /// Enters the policy namespace that the supervisor named, and creates it first if necessary. Returns whether the
 /// node can load profiles. It cannot if the supervisor named no namespace, the host has no AppArmor, or none of the

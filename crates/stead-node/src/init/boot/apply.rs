@@ -19,7 +19,7 @@ use std::{
     os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
     path::Path,
 };
-use stead_model::drivers::Drivers;
+use stead_spec::drivers::Drivers;
 
 /// A boot step failed.
 #[derive(Debug, thiserror::Error)]

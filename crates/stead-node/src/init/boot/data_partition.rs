@@ -12,12 +12,12 @@ use std::{
     os::unix::fs::FileExt,
     path::Path,
 };
-use stead_model::{metal::Partition, node::DATA_LABEL, recipe::Filesystem};
 use stead_os::{
     gpt,
     gpt::{Guid, Table},
     loop_device,
 };
+use stead_spec::{metal::Partition, node::DATA_LABEL, recipe::Filesystem};
 
 const ALIGNMENT_BYTES: u64 = 1 << 20;
 /// Minimum size of the data partition.

@@ -3,12 +3,9 @@
 use super::{PlanError, apply::StepError};
 use crate::init::data_disk::SelectError;
 use std::{io, path::PathBuf, time::Duration};
-use stead_model::{
-    SpecError,
-    format::FormatError,
-    metal::{Partition, Ticket},
-};
+use stead_core::{SpecError, format::FormatError};
 use stead_os::PathError;
+use stead_spec::metal::{Partition, Ticket};
 
 /// The node cannot boot. The error message is reported as the reason for rescue mode.
 #[derive(Debug, thiserror::Error)]

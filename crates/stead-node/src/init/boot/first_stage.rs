@@ -27,13 +27,13 @@ use std::{
     process::Command,
     time::Duration,
 };
-use stead_model::{
-    cluster::DATA_SERIAL,
+use stead_core::text;
+use stead_os::{PathContext, chain, poll::Poller};
+use stead_spec::{
+    DATA_SERIAL,
     metal::ImageLocation,
     node::{LAYER_KEYS, NamespaceBoot, NodeSpec, RootUpper, VmBoot},
-    text,
 };
-use stead_os::{PathContext, chain, poll::Poller};
 
 /// How long to wait for drives. Virtio drives normally appear within milliseconds, but can take seconds under emulation
 /// or on a slow host.

@@ -23,7 +23,7 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::node::{Fork, VmBoot};
+use stead_spec::node::{Fork, VmBoot};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The largest sector size, in bytes. O_DIRECT reads must be aligned to it.

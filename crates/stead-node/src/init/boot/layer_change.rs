@@ -12,7 +12,7 @@ use std::{
     os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt},
     path::{Path, PathBuf},
 };
-use stead_model::node::LAYER_KEYS;
+use stead_spec::node::LAYER_KEYS;
 
 /// The directory of the root filesystem that receives the files.
 const REPLACED: &str = "stead-replaced";

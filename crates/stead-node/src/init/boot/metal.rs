@@ -17,16 +17,16 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::{
-    metal::{ImageContents, ImageLocation, Lease, Partition, Slot, Ticket},
-    node::{LAYER_KEYS, VmBoot},
-    text::MAX_TEXT_BYTES,
-};
+use stead_core::text::MAX_TEXT_BYTES;
 use stead_os::{
     LoopDevice, PathContext, PathError,
     gpt::{SectorSize, Table},
     loop_device,
     poll::poll_until_blocking,
+};
+use stead_spec::{
+    metal::{ImageContents, ImageLocation, Lease, Partition, Slot, Ticket},
+    node::{LAYER_KEYS, VmBoot},
 };
 
 /// How long to wait for disks. USB sticks and controllers with many drives can be slow to appear.
@@ -169,7 +169,7 @@ fn in_memory(
     {
         // The ticket is a secret and can be used only once.
         let _ = fs::remove_file(top.join(Ticket::FILE));
-        let ticket = stead_model::format::decode(text.as_bytes()).map_err(BootError::Ticket)?;
+        let ticket = stead_core::format::decode(text.as_bytes()).map_err(BootError::Ticket)?;
         let lease = Lease::from_cmdline(command_line).ok_or(BootError::NoLease)?;
         machine.ticket = Some((ticket, lease));
     }

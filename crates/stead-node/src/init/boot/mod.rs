@@ -30,7 +30,7 @@ use std::{
 };
 
 /// Path of `stead-node` inside a namespace machine's root, from which PID 1 is re-executed.
-pub const SELF_PATH: &str = stead_model::node::NODE_PROGRAM;
+pub const SELF_PATH: &str = stead_spec::node::NODE_PROGRAM;
 
 /// The directory of the data disk that stores a container's volumes, which is outside the root's overlay.
 pub const VOLUMES_PATH: &str = "/run/stead/container-volumes";
@@ -58,7 +58,7 @@ pub struct Facts {
     /// The layers, lowest first: squashfs block devices in a VM, directories in a namespace. An empty list selects an
     /// in-memory rescue root.
     pub layers: Vec<PathBuf>,
-    /// Identifies the content of each layer; see [`stead_model::node::LAYER_KEYS`]. Empty if the host sent no keys.
+    /// Identifies the content of each layer; see [`stead_spec::node::LAYER_KEYS`]. Empty if the host sent no keys.
     pub layer_keys: Vec<String>,
     /// An existing directory in which the root is assembled.
     pub staging: PathBuf,

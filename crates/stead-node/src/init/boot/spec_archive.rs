@@ -2,10 +2,8 @@
 
 use super::BootError;
 use std::io::Read;
-use stead_model::{
-    node::{LAYER_KEYS, VmBoot},
-    text,
-};
+use stead_core::text;
+use stead_spec::node::{LAYER_KEYS, VmBoot};
 
 /// Maximum size of a file in the archive, in bytes. Protects against a corrupt drive.
 const MAX_SPEC_BYTES: u64 = text::MAX_TEXT_BYTES as u64;

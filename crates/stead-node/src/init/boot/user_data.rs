@@ -13,7 +13,7 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
-use stead_model::text::MAX_TEXT_BYTES;
+use stead_core::text::MAX_TEXT_BYTES;
 
 const MOUNT_POINT: &str = "/user-data";
 /// Each data source's label, and the path of its user data.

@@ -1,7 +1,7 @@
 //! Decides which disk of a bare-metal machine holds the node's state. Has no side effects.
 
 use std::{collections::BTreeSet, path::PathBuf};
-use stead_model::metal::cmdline::InstallState;
+use stead_spec::metal::cmdline::InstallState;
 
 /// A physical disk, as opposed to a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]

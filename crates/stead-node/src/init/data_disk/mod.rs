@@ -25,13 +25,12 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{
-    NodeSpec,
-    cluster::{DATA_SERIAL, DiskRole},
+use stead_core::text;
+use stead_spec::{
+    DATA_SERIAL, DiskRole, NodeSpec,
     metal::cmdline::{CmdlineError, DiskArguments},
     node::{DATA_LABEL, RootUpper, SYSTEM_SPEC_PATH},
     recipe::{DiskMatch, DiskRule, SystemSpec},
-    text,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -14,7 +14,8 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
-use stead_model::{NodeSpec, node::DATA_LABEL, recipe::Filesystem, text::MAX_TEXT_BYTES};
+use stead_core::text::MAX_TEXT_BYTES;
+use stead_spec::{NodeSpec, node::DATA_LABEL, recipe::Filesystem};
 
 pub const SYS_BLOCK: &str = "/sys/block";
 /// The node spec's path on the data disk.

@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{Mutex, MutexGuard, PoisonError},
 };
-use stead_model::node::RootUpper;
+use stead_spec::node::RootUpper;
 
 /// The smallest allocation, in bytes.
 const BLOCK: u64 = 4096;

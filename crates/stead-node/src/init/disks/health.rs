@@ -9,11 +9,11 @@ use crate::{
 };
 use rustix::io::Errno;
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
-use stead_model::{
-    agent::{DamagedDisk, DiskDamage, EventKind},
-    cluster::DATA_SERIAL,
-};
 use stead_os::mountinfo::Mount;
+use stead_spec::{
+    DATA_SERIAL,
+    agent::{DamagedDisk, DiskDamage, EventKind},
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A filesystem counts as full when less than 1/50 of it is free.

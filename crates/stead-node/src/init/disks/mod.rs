@@ -24,13 +24,13 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::{
+use stead_os::{CommandError, Program};
+use stead_spec::{
+    DATA_SERIAL,
     agent::{DamagedDisk, DiskDamage, DiskOutcome, DiskStatus, EventKind},
-    cluster::DATA_SERIAL,
     node::{DATA_LABEL, VmBoot},
     recipe::{DiskMatch, DiskRule, Filesystem},
 };
-use stead_os::{CommandError, Program};
 
 /// Directory of symlinks from serial numbers to device nodes.
 pub const BY_SERIAL: &str = "/dev/disk/by-serial";

@@ -7,7 +7,7 @@ use std::{
     fmt, io,
     io::{Read, Seek, SeekFrom},
 };
-use stead_model::recipe::Filesystem;
+use stead_spec::recipe::Filesystem;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {

@@ -17,8 +17,9 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
-use stead_model::{Bytes, agent::EventKind};
+use stead_core::Bytes;
 use stead_os::{Program, mountinfo::Mount};
+use stead_spec::agent::EventKind;
 
 /// Resizing a disk is not latency-sensitive, so polling is infrequent.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);

@@ -14,14 +14,13 @@ use std::{
     error::Error, fs::File, io, io::Write as _, os::unix::fs::OpenOptionsExt as _, path::Path, time::Duration,
 };
 use stead_agent::tls;
+use stead_core::{Digest, text::MAX_TEXT_BYTES};
 use stead_http::client::{Connection, read_body};
-use stead_model::{
-    Digest,
+use stead_os::{PathContext as _, PathError, poll::Poller};
+use stead_spec::{
     metal::{Claim, Lease, Ticket, cmdline::CmdlineError},
     node::{Interface, NetworkSpec, Route},
-    text::MAX_TEXT_BYTES,
 };
-use stead_os::{PathContext as _, PathError, poll::Poller};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 

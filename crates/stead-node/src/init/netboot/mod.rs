@@ -22,11 +22,11 @@ use crate::{
 };
 use client::{Client, FetchError, digest};
 use std::{fs, io, path::Path};
-use stead_model::{
+use stead_os::{PathContext, mountinfo::Mount};
+use stead_spec::{
     metal::Ticket,
     node::{NodeSpec, RootUpper},
 };
-use stead_os::{PathContext, mountinfo::Mount};
 
 /// A directory in memory, which is no longer reachable once the root has been replaced.
 const OVERLAY_DIR: &str = "/run/stead";

@@ -7,7 +7,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6},
 };
-use stead_model::MacAddress;
+use stead_core::MacAddress;
 use stead_os::packet::PacketSocket;
 
 /// Announces that `address` is at `mac`, on the interface with the index `link`. Blocks on I/O.

@@ -4,7 +4,7 @@
 use super::Step;
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
-use stead_model::node::{NetworkSpec, Route, SharedRoute};
+use stead_spec::node::{NetworkSpec, Route, SharedRoute};
 
 /// The kernel's state.
 #[derive(Debug, Default)]

@@ -1,7 +1,8 @@
 //! Generates /etc/hosts and /etc/resolv.conf.
 
 use std::{collections::BTreeMap, fs, io, net::IpAddr, path::Path};
-use stead_model::{node::NetworkSpec, text::is_host_name};
+use stead_core::text::is_host_name;
+use stead_spec::node::NetworkSpec;
 
 /// Maximum number of nameservers that the C library uses (MAXNS in resolv.h).
 const MAX_NAMESERVERS: usize = 3;

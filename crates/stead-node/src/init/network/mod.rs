@@ -13,10 +13,8 @@ pub mod routes;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
-use stead_model::{
-    names::MacAddress,
-    node::{Bond, Interface, NetworkSpec, Route, SharedRoute, Vlan},
-};
+use stead_core::names::MacAddress;
+use stead_spec::node::{Bond, Interface, NetworkSpec, Route, SharedRoute, Vlan};
 
 const HOUR_MS: &str = "3600000";
 

@@ -6,7 +6,7 @@ use super::{
     routing_sysctls,
 };
 use crate::handle::Handle;
-use stead_model::{
+use stead_spec::{
     agent::EventKind,
     node::{NetworkSpec, SharedRoute},
 };

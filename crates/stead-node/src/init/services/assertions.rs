@@ -8,8 +8,8 @@ use std::{
     path::{Path, PathBuf},
     sync::LazyLock,
 };
-use stead_model::faults::Watch;
 use stead_os::separate_opens::SeparateOpens;
+use stead_spec::faults::Watch;
 
 /// A service may drop its privileges before it creates its file.
 const DIRECTORY_MODE: u32 = 0o1777;

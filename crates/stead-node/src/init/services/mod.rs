@@ -34,12 +34,12 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
-use stead_model::{
+use stead_os::cgroup::CgroupHandles;
+use stead_spec::{
     agent::{CANNOT_START, EventKind, NodePhase, OUT_OF_MEMORY, ServiceState, ServiceStatus},
     faults::Watch,
     recipe::{Onboot, Restart, Service},
 };
-use stead_os::cgroup::CgroupHandles;
 use tokio::sync::{broadcast, watch};
 
 /// Initial delay before a service is restarted.
@@ -233,7 +233,7 @@ struct Entry {
 }
 
 impl Supervisor {
-    /// Starts services in dependency order. They must have passed [`stead_model::recipe::SystemSpec::check`], which
+    /// Starts services in dependency order. They must have passed [`stead_spec::recipe::SystemSpec::check`], which
     /// rules out unknown dependencies and cycles.
     pub fn start(services: Vec<Service>, handle: &Handle, tree: &Tree) -> Self {
         let supervisor = Self(Arc::new(Shared {

@@ -11,12 +11,12 @@ use std::{
     sync::OnceLock,
     time::{Duration, Instant},
 };
-use stead_model::{
+use stead_core::redaction::Redactor;
+use stead_os::poll::backoff;
+use stead_spec::{
     node::SECRET_FILES,
     recipe::{Readiness, Service},
-    redaction::Redactor,
 };
-use stead_os::poll::backoff;
 use tokio::net::{TcpStream, UnixStream};
 
 /// Poll interval for most checks. It is short because a check takes microseconds and dependent services are waiting.

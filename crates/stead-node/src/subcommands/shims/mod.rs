@@ -16,8 +16,8 @@ use std::{
     path::Path,
     process::{Command, ExitCode},
 };
-use stead_model::node::NODE_PROGRAM;
 use stead_os::{PathContext as _, PathError, command::PATH};
+use stead_spec::node::NODE_PROGRAM;
 
 const DIRECTORY: &str = "/run/stead/shims";
 const LOSETUP: &str = "losetup";

@@ -7,7 +7,7 @@ use super::crio;
 use crate::init::boot::protect_container;
 use serde_json::{Value, json};
 use std::{ffi::OsString, fs, io, path::Path, process::ExitCode};
-use stead_model::node::NODE_PROGRAM;
+use stead_spec::node::NODE_PROGRAM;
 
 /// The subcommand that the hook runs.
 pub const HOOK: &str = "protect-container";

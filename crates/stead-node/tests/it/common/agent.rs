@@ -14,7 +14,7 @@ use stead_agent::{
     client::DialFuture,
     pki::{ClusterCa, OffsetDateTime},
 };
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// The name of every test node.
 const NAME: &str = "n1";

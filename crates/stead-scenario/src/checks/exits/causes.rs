@@ -1,7 +1,7 @@
 //! Finds the exits that a fault has caused directly, such as the SIGKILL of a `kill`.
 
 use crate::history::{Exit, History, InjectedFault};
-use stead_model::faults::{Fault, Process};
+use stead_spec::faults::{Fault, Process};
 
 /// How far a node's clock may be from the host's, and how late it may notice an exit.
 pub(super) const CLOCK_TOLERANCE_US: u64 = 1_000_000;

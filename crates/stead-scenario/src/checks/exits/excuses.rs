@@ -4,7 +4,7 @@ use super::causes::{CLOCK_TOLERANCE_US, is_during};
 use crate::history::{Exit, History, InjectedFault};
 use regex::Regex;
 use std::sync::LazyLock;
-use stead_model::faults::{CallError, Fault, Reaction};
+use stead_spec::faults::{CallError, Fault, Reaction};
 
 const SIGABRT: u8 = 6;
 const SIGBUS: u8 = 7;

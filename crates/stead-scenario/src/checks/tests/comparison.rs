@@ -10,7 +10,7 @@ use crate::{
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
-use stead_model::faults::Fault;
+use stead_spec::faults::Fault;
 
 const HISTORIES: u64 = 12_000;
 /// All times are multiples of this, so that many are equal.

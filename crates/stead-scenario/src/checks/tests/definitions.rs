@@ -6,7 +6,7 @@ use crate::{
     history::{History, Operation, Outcome},
 };
 use serde_json::Value;
-use stead_model::faults::Fault;
+use stead_spec::faults::Fault;
 
 const STEADY_US: u64 = 3_000_000;
 

@@ -6,13 +6,11 @@ use crate::{
     experiment::{Candidates, Located, Step, end_us, occurrences},
     file::{Kind, Random, Target},
 };
-use stead_model::{
-    KeyError, NodeName,
-    cluster::{
-        FaultRule, Targets,
-        fault_rule::{Action, LinkEffect, NodeEffect, Rule},
-    },
+use stead_cluster_file::{
+    FaultRule, Targets,
+    fault_rule::{Action, LinkEffect, NodeEffect, Rule},
 };
+use stead_core::{KeyError, NodeName};
 
 impl Experiment {
     /// Fails if the cluster cannot have this fault. The error has the key within the rule.

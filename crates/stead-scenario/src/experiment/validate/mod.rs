@@ -8,9 +8,9 @@ use crate::{
     file::{Checks, Command, Target, Workload},
 };
 use faults::{check_faults, check_random};
-use stead_model::{
-    KeyError,
-    cluster::FaultRule,
+use stead_cluster_file::FaultRule;
+use stead_core::KeyError;
+use stead_spec::{
     faults::{Process, Time},
     recipe::Readiness,
 };

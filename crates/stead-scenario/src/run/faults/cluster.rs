@@ -4,13 +4,11 @@ use super::{Active, Context, Runner};
 use crate::run::nodes;
 use std::collections::{BTreeMap, BTreeSet};
 use stead_cluster::{ClusterError, state::previous_logs};
+use stead_cluster_file::fault_rule::{Action, Rule};
+use stead_core::{Failure, NodeName};
 use stead_faults::{FaultState, Firing, ListedFault};
-use stead_model::{
-    Failure, NodeName,
-    cluster::fault_rule::{Action, Rule},
-    faults::{Fault, Process, Reaction},
-};
 use stead_os::chain;
+use stead_spec::faults::{Fault, Process, Reaction};
 
 /// A fault ends by itself this long after its planned end, in case this process is killed.
 const MARGIN_US: u64 = 3_600_000_000;

@@ -3,7 +3,7 @@
 use super::{Active, Context, Runner};
 use crate::{experiment::CommandStep, file::Command, run::POLL_INTERVAL};
 use futures_util::future::join_all;
-use stead_model::{NodeName, text::excerpt};
+use stead_core::{NodeName, text::excerpt};
 use stead_os::poll::Poller;
 use tokio::sync::oneshot;
 

@@ -3,7 +3,7 @@
 use super::{Active, Context, Runner};
 use crate::run::nodes;
 use stead_cluster::{Events, up};
-use stead_model::{ImageName, NodeName};
+use stead_core::{ImageName, NodeName};
 use stead_operations::support;
 use stead_os::chain;
 

@@ -24,12 +24,10 @@ use std::{
     ops::Range,
     time::Duration,
 };
+use stead_cluster_file::FaultRule;
+use stead_core::NodeName;
 use stead_faults::ListedFault;
-use stead_model::{
-    NodeName,
-    cluster::FaultRule,
-    faults::{Fault, Time},
-};
+use stead_spec::faults::{Fault, Time};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,

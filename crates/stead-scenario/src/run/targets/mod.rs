@@ -10,7 +10,7 @@ use crate::{
 };
 use pods::Query;
 use std::time::Duration;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_os::poll::Poller;
 
 /// The circumstances of a lookup.

@@ -2,7 +2,7 @@
 
 use crate::{experiment::Location, file::Target, schedule::generator::Generator};
 use stead_cluster::access::remote::KUBECTL;
-use stead_model::faults::Process;
+use stead_spec::faults::Process;
 
 /// The fields of each object that kubectl prints, in the order of [`Object`].
 const FIELDS: &str = "{.kind}/{.metadata.name}|{.spec.nodeName}|{.status.phase}{.metadata.deletionTimestamp}|\

@@ -6,11 +6,9 @@ pub(super) use points::DOWNTIME_TICKS;
 
 use super::{TICK_US, generator::Generator, tried::Tried};
 use crate::{Experiment, experiment::Located, file::Kind};
-use stead_model::{
-    KeyError, NodeName,
-    cluster::{FaultRule, ResolvedNode},
-    faults::{Offset, Share, Time},
-};
+use stead_cluster_file::{FaultRule, ResolvedNode};
+use stead_core::{KeyError, NodeName};
+use stead_spec::faults::{Offset, Share, Time};
 
 /// Stands for a service until a survey has found the real ones.
 const UNKNOWN_SERVICE: &str = "SERVICE";

@@ -5,11 +5,9 @@ use crate::{
     experiment::{Cause, DOWNTIME, KnownPoint},
     file::Kind,
 };
-use stead_model::{
-    Bytes,
-    cluster::{FaultRule, fault_rule::When},
-    faults::{Call, CallError, CrashPoint, Previous, Time},
-};
+use stead_cluster_file::{FaultRule, fault_rule::When};
+use stead_core::Bytes;
+use stead_spec::faults::{Call, CallError, CrashPoint, Previous, Time};
 
 /// The time between two rules of one fault that must start in order.
 const STEP_TICKS: u64 = 2;

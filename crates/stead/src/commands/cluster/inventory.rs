@@ -7,8 +7,8 @@ use crate::{
 use clap::Args;
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, path::Path};
+use stead_core::ClusterName;
 use stead_incus::Dialect;
-use stead_model::ClusterName;
 use stead_operations::{
     status,
     status::{ClusterStatus, KubernetesRole},

@@ -9,7 +9,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_operations::archive;
 
 /// Save a stopped cluster, with its disks and images, to one file.

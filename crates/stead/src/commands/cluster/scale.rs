@@ -12,7 +12,8 @@ use stead_cluster::{
     Cluster,
     up::{Consent, Origin, scaled_request},
 };
-use stead_model::{ClusterName, NodeName, cluster::MAX_NODES};
+use stead_cluster_file::MAX_NODES;
+use stead_core::{ClusterName, NodeName};
 
 /// Add or remove nodes.
 ///

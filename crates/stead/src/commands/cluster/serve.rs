@@ -22,9 +22,10 @@ use stead_cluster::{
     metal::{Netboot, NetbootOptions, Source},
     up::UpRequest,
 };
+use stead_core::{ImageName, MacAddress, SpecError};
 use stead_image::boot_media::CONSOLES;
 use stead_metal::{Event, EventSink, Settings};
-use stead_model::{ImageName, MacAddress, SpecError, metal::cmdline};
+use stead_spec::metal::cmdline;
 use tokio::sync::mpsc;
 
 /// How often the cluster file or directory is checked for changes.

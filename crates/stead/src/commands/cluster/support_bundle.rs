@@ -11,7 +11,7 @@ use clap::{Args, ValueHint};
 use rustix::fs::{Access, access};
 use std::{fs, io, path::PathBuf};
 use stead_cluster::ClusterError;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_operations::support;
 
 /// The number of missing items to print. The archive lists all of them.

@@ -7,8 +7,9 @@ use crate::{
 };
 use clap::Args;
 use std::time::{Duration, Instant};
-use stead_model::{ClusterName, faults::Time};
+use stead_core::ClusterName;
 use stead_operations::ready;
+use stead_spec::faults::Time;
 
 /// Wait until a cluster's nodes and workloads are ready.
 ///

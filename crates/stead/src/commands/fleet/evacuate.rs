@@ -12,11 +12,11 @@ use crate::{
     output,
 };
 use clap::Args;
+use stead_core::text::one_line;
 use stead_fleet::maintenance::{
     evacuation,
     evacuation::{Evacuation, Report},
 };
-use stead_model::text::one_line;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Move all instances off a member for maintenance.

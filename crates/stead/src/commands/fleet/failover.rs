@@ -8,13 +8,13 @@ use crate::{
     member_shell::ShellArgument,
 };
 use clap::Args;
+use stead_core::text::one_line;
 use stead_fleet::audit::Action;
 use stead_fleet::{
     liveness::Evidence,
     lock,
     maintenance::evacuation::{failover, failover::Relocation},
 };
-use stead_model::text::one_line;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Start the instances of a dead member on other members.

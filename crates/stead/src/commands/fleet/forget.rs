@@ -5,7 +5,7 @@ use crate::{
     error::{Result, ResultExt},
 };
 use clap::Args;
-use stead_model::RemoteName;
+use stead_core::RemoteName;
 
 /// Remove a remote and revoke this host's access to its cluster.
 #[derive(Debug, Args)]

@@ -40,6 +40,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 use stead_cluster::access::client_env;
+use stead_core::{ClusterName, RemoteName};
 use stead_fleet::{
     health::Health,
     liveness::Evidence,
@@ -48,7 +49,6 @@ use stead_fleet::{
     shell::Shell,
 };
 use stead_incus::Client;
-use stead_model::{ClusterName, RemoteName};
 use stead_operations::{
     fleet,
     fleet::{Hosts, Selector},

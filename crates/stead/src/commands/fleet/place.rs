@@ -9,9 +9,9 @@ use crate::{
     output,
 };
 use clap::Args;
+use stead_core::text::one_line;
 use stead_fleet::plan::{new_instances, new_instances::LaunchOptions};
 use stead_incus::types::Devices;
-use stead_model::text::one_line;
 use stead_placement::{place::Placement, snapshot::InstanceKind};
 
 /// Choose members for new instances without creating them.

@@ -11,6 +11,7 @@ use crate::{
 use clap::{Args, ValueEnum, ValueHint};
 use jiff::Timestamp;
 use std::path::PathBuf;
+use stead_core::text::one_line;
 use stead_fleet::{
     observe::{GatherOptions, snapshot::Rejections},
     plan,
@@ -18,7 +19,6 @@ use stead_fleet::{
     rebalance::journal::Journal,
 };
 use stead_incus::Client;
-use stead_model::text::one_line;
 use stead_placement::{Objective, Plan as Planned, Policy, Snapshot, load::peak_ppm, plan::Move};
 
 /// Show which instances a rebalance would move, and why.

@@ -22,8 +22,8 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_core::format::{Format, Stored};
 use stead_incus::ExecChunk;
-use stead_model::format::{Format, Stored};
 use stead_placement::snapshot::InstanceId;
 use stead_provision::instance::{ProvisionOptions, Script, Step, Task};
 use stead_provision::{AnsibleHost, AnsibleOptions};

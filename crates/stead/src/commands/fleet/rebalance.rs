@@ -16,13 +16,13 @@ use clap::Args;
 use jiff::Zoned;
 use serde::Serialize;
 use std::{num::NonZeroU64, time::Duration};
+use stead_core::text::one_line;
 use stead_fleet::{
     plan::goal::Goal,
     rebalance,
     rebalance::{Event, Limits, Outcome, OutsideWindow, Report, window::Window},
 };
 use stead_instance::mover;
-use stead_model::text::one_line;
 use stead_placement::plan::Move;
 
 /// Move instances to balance the load and satisfy the placement rules.

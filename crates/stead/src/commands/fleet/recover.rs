@@ -12,6 +12,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
+use stead_core::NodeName;
 use stead_fleet::audit::Action;
 use stead_fleet::{
     database::{
@@ -21,7 +22,6 @@ use stead_fleet::{
     recovery::{Observed, Plan, confirm_lost, observe, read_inventory, recover},
     upgrade::engine::join_names,
 };
-use stead_model::NodeName;
 use stead_operations::fleet::OfflineShell;
 use stead_placement::snapshot::MemberName;
 

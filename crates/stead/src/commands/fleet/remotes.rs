@@ -8,8 +8,8 @@ use crate::{
 };
 use clap::Args;
 use serde_json::json;
+use stead_core::Failure;
 use stead_fleet::remote::Remote;
-use stead_model::Failure;
 
 /// Length of an abbreviated fingerprint, as in the `incus` and `lxc` clients.
 const FINGERPRINT_DIGITS: usize = 12;

@@ -8,13 +8,13 @@ use crate::{
     member_shell::ShellArgument,
 };
 use clap::Args;
+use stead_core::text::one_line;
 use stead_fleet::{
     audit::Action,
     maintenance::repair::{Finding, Outcome, Task, repair},
     volumes::{VolumeError, Volumes, choices},
 };
 use stead_incus::Client;
-use stead_model::text::one_line;
 
 /// Remove or put back the volumes that interrupted moves have left behind.
 ///

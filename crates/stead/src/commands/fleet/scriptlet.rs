@@ -6,8 +6,8 @@ use crate::{
     error::Result,
 };
 use clap::Args;
+use stead_core::text::printable;
 use stead_fleet::scriptlet;
-use stead_model::text::printable;
 
 /// Print or install a placement scriptlet, so that the server places new instances like `stead fleet place`.
 #[derive(Debug, Args)]

@@ -10,8 +10,8 @@ use std::{
     path::{Path, PathBuf},
     time::SystemTime,
 };
+use stead_core::RemoteName;
 use stead_fleet::remote;
-use stead_model::RemoteName;
 
 /// A token has a few hundred bytes, or a few thousand if it lists many addresses.
 const MAX_TOKEN_BYTES: u64 = 64 << 10;

@@ -12,6 +12,7 @@ use crate::{
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, time::Duration};
+use stead_core::ImageName;
 use stead_fleet::audit::Action;
 use stead_fleet::{
     lock::LockError,
@@ -21,7 +22,6 @@ use stead_fleet::{
         host::{Context, Event, Report, Step, UpgradeOptions, member_in_downtime},
     },
 };
-use stead_model::ImageName;
 use stead_operations::fleet::check_image;
 use stead_placement::snapshot::MemberName;
 

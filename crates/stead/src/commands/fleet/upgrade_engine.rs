@@ -9,6 +9,7 @@ use crate::{
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
+use stead_core::{FailureKind, ImageName, text::one_line};
 use stead_fleet::{
     audit::Action,
     lock::LockError,
@@ -21,7 +22,6 @@ use stead_fleet::{
     },
 };
 use stead_incus::Client;
-use stead_model::{FailureKind, ImageName, text::one_line};
 use stead_operations::fleet::{FleetError, check_image, fingerprint_of};
 
 /// If listing the members takes longer than this, the cluster's API is considered blocked.

@@ -13,8 +13,8 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
+use stead_core::{Architecture, text::one_line};
 use stead_image::{BuildOutcome, BuildPlan, BuildRequest, PlanStep, Progress, Store, builtin};
-use stead_model::{Architecture, text::one_line};
 
 /// Build an image from a recipe. Unchanged steps are taken from the cache.
 #[derive(Debug, Args)]

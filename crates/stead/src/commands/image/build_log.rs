@@ -7,8 +7,8 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use stead_core::text::one_line;
 use stead_image::Progress;
-use stead_model::text::one_line;
 
 /// A delay with which cached builds and bad input print nothing but their result.
 pub const UNLESS_QUICK: Duration = Duration::from_secs(3);

@@ -7,15 +7,13 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
+use stead_core::{Bytes, ImageName};
 use stead_image::{
     boot_media,
     boot_media::{BootImage, disk},
 };
-use stead_model::{
-    Bytes, ImageName,
-    metal::{Partition, cmdline},
-};
 use stead_os::gpt::SectorSize;
+use stead_spec::metal::{Partition, cmdline};
 
 /// Write a bootable disk image for a bare-metal machine (BIOS and UEFI).
 ///

@@ -7,8 +7,8 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::{fs::File, io, path::PathBuf};
+use stead_core::ImageName;
 use stead_image::oci::export;
-use stead_model::ImageName;
 
 /// Export a container image as an OCI archive or directory.
 ///

@@ -8,10 +8,10 @@ use crate::{
 use clap::Args;
 use std::collections::BTreeSet;
 use stead_cluster::{Layout, Record, metal};
+use stead_core::Digest;
 use stead_files::state;
 use stead_image::Store;
 use stead_machine::{NodeMachine, backend};
-use stead_model::Digest;
 use stead_operations::snapshot;
 use stead_standalone::Detached;
 

@@ -7,8 +7,8 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::{io, io::Read, path::PathBuf};
+use stead_core::ImageName;
 use stead_image::transfer;
-use stead_model::ImageName;
 
 /// Import an image from a file that `stead image save` wrote.
 ///

@@ -7,7 +7,9 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_model::{ImageName, Recipe, linuxkit, linuxkit::Imported};
+use stead_core::ImageName;
+use stead_image::linuxkit::{self, Imported};
+use stead_spec::Recipe;
 
 /// Convert a LinuxKit configuration into a recipe.
 ///

@@ -13,7 +13,8 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_cluster::access::containers::{self, Archive, ContainerEngine};
-use stead_model::{ClusterName, oci::Reference};
+use stead_core::ClusterName;
+use stead_spec::oci::Reference;
 
 /// Load container images into all nodes of a running Kubernetes cluster.
 ///

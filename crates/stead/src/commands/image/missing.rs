@@ -9,16 +9,15 @@ use crate::{
     version,
 };
 use std::time::Instant;
+use stead_cluster_file::ClusterSpec;
+use stead_core::{ImageName, ParseError, SpecError};
 use stead_image::{
     BuildOutcome, BuildRequest, ImageError, Progress, Store,
     acquire::{self, Attempt, Sources},
     builtin,
     kubernetes::release,
 };
-use stead_model::{
-    ClusterSpec, ImageName, ParseError, SpecError, config::Config, oci::Reference,
-    programs::kubernetes::Mirror,
-};
+use stead_spec::{config::Config, oci::Reference, programs::kubernetes::Mirror};
 
 /// Returns whether [`ensure`] would pull or build the image.
 pub fn would_fetch(app: &App, name: &ImageName) -> bool {
@@ -147,8 +146,7 @@ fn try_pull(app: &App, store: &Store, name: &ImageName, sources: &Sources) -> Re
 
 /// Returns the image's reference in the configured registry, or `None` if pulling is not configured.
 pub fn reference(app: &App, name: &ImageName) -> Result<Option<Reference>> {
-    let in_registry =
-        |registry: &str| stead_model::config::builtin_reference(registry, name, version::NUMBER);
+    let in_registry = |registry: &str| stead_spec::config::builtin_reference(registry, name, version::NUMBER);
     let variable = ("STEAD_IMAGE_REGISTRY", app.context.image_registry.as_deref());
     Ok(setting(app, variable, ("image_registry", |config| config.image_registry), in_registry)?.flatten())
 }

@@ -28,8 +28,9 @@ use crate::{
     output,
 };
 use std::path::PathBuf;
+use stead_core::ImageName;
 use stead_image::store;
-use stead_model::{ImageName, Manifest};
+use stead_spec::Manifest;
 
 command_group! {
     /// Build and manage images and kernels.

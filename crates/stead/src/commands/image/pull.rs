@@ -6,11 +6,12 @@ use crate::{
     error::Result,
 };
 use clap::Args;
+use stead_core::ImageName;
 use stead_image::{
     Store, transfer,
     transfer::{Access, Received, TransferError},
 };
-use stead_model::{ImageName, oci::Reference};
+use stead_spec::oci::Reference;
 
 /// Pull an image from a registry.
 ///

@@ -7,8 +7,9 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
+use stead_core::ImageName;
 use stead_image::{Store, architecture, oci, oci::RawImage, transfer};
-use stead_model::{ImageName, oci::Reference};
+use stead_spec::oci::Reference;
 use stead_standalone::parse_container_reference;
 
 /// Push an image to a registry.

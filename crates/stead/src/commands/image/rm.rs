@@ -6,8 +6,8 @@ use crate::{
 };
 use clap::Args;
 use std::collections::BTreeSet;
+use stead_core::ImageName;
 use stead_image::ImageError;
-use stead_model::ImageName;
 
 /// Remove images. Their files are deleted by the next `stead image gc`.
 #[derive(Debug, Args)]

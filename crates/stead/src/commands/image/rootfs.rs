@@ -7,8 +7,8 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
+use stead_core::{Bytes, ImageName};
 use stead_image::boot_media::filesystem;
-use stead_model::{Bytes, ImageName};
 
 /// Write an instance image as a raw ext4 disk, for an OpenNebula datastore. Requires root.
 #[derive(Debug, Args)]

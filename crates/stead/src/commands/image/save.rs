@@ -8,8 +8,8 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::{io, path::PathBuf};
+use stead_core::ImageName;
 use stead_image::{transfer, transfer::TransferError};
-use stead_model::ImageName;
 
 /// Save an image of any kind to a file, for `stead image import` on another host.
 ///

@@ -6,8 +6,8 @@ use crate::{
 };
 use clap::Args;
 use std::{collections::BTreeMap, path::PathBuf};
+use stead_core::ImageName;
 use stead_image::store;
-use stead_model::ImageName;
 
 /// Show an image's layers, digests and packages.
 #[derive(Debug, Args)]

@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_operations::backup;
 
 /// Back up a cluster's objects and keys to a file.

@@ -7,7 +7,7 @@ use crate::{
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
 use stead_cluster::access::{client_env, kubeconfig};
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Print a Kubernetes cluster's kubeconfig, or merge it into your own.
 ///

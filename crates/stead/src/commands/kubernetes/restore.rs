@@ -10,7 +10,7 @@ use crate::{
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
 use stead_cluster::Cluster;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_operations::backup;
 
 /// Restore a running cluster from a backup, discarding all later changes.

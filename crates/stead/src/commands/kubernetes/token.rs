@@ -6,7 +6,7 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::access::token;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Print a `kubeadm join` command that adds an external machine as a worker.
 ///

@@ -5,10 +5,8 @@ use crate::{
     error::Result,
 };
 use clap::{Args, ValueHint};
-use stead_model::{
-    Bytes, NodeName,
-    machine::{DiskArg, NicArg},
-};
+use stead_core::{Bytes, NodeName};
+use stead_spec::machine::{DiskArg, NicArg};
 use stead_standalone::Adjustment;
 
 /// Change a machine's rate limits or balloon size; the change persists.

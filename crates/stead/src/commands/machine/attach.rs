@@ -5,10 +5,8 @@ use crate::{
     error::Result,
 };
 use clap::{Args, ValueHint};
-use stead_model::{
-    NodeName,
-    machine::{DiskArg, NicArg, NicKind},
-};
+use stead_core::NodeName;
+use stead_spec::machine::{DiskArg, NicArg, NicKind};
 use stead_standalone::Devices;
 
 /// Hotplug disks or NICs (QEMU only); the change persists.

@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::Args;
 use std::fmt::Write;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::BootStep;
 
 /// Width of the longest bar in the table, in characters.

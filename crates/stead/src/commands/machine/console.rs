@@ -15,9 +15,9 @@ use std::{
     io::{Read, Write, stdin},
     thread,
 };
+use stead_core::NodeName;
 use stead_files::state;
 use stead_machine::{console, supervise};
-use stead_model::NodeName;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,

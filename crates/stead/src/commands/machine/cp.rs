@@ -6,7 +6,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// Copy files to or from a machine. Use `NAME:PATH` for a path in the machine.
 #[derive(Debug, Args)]

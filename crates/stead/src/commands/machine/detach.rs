@@ -6,7 +6,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// Hot-unplug disks or NICs (QEMU only); the change persists.
 ///

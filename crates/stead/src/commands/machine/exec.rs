@@ -6,7 +6,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// Run a command in a machine and exit with its exit code.
 ///

@@ -6,8 +6,8 @@ use crate::{
     error::{Error, Result},
 };
 use clap::Args;
+use stead_core::NodeName;
 use stead_machine::backend;
-use stead_model::NodeName;
 
 /// Clone a machine, including its root disk, and start the clones.
 ///

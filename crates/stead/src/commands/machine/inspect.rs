@@ -7,8 +7,9 @@ use crate::{
 use clap::Args;
 use serde::Serialize;
 use std::path::Path;
+use stead_core::NodeName;
 use stead_machine::Machine;
-use stead_model::{NodeName, agent::NodeStatus};
+use stead_spec::agent::NodeStatus;
 use stead_standalone::Summary;
 
 /// Show a machine's configuration and status as JSON.

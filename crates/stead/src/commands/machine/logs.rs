@@ -6,7 +6,7 @@ use crate::{
     error::{Error, Result},
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::StandaloneError;
 
 /// Show the logs of a machine's init or of one of its services.

@@ -28,7 +28,7 @@ use crate::{
     cli::{App, command_group},
     error::Result,
 };
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::{Detached, StandaloneError};
 
 command_group! {

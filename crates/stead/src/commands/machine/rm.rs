@@ -5,7 +5,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::Detached;
 
 /// Remove machines and their root disks. Disks added with --disk are kept.

@@ -28,18 +28,18 @@ use std::{
     path::{Path, PathBuf},
     thread,
 };
+use stead_core::{Bytes, Memory, NodeName};
 use stead_machine::{
     Machine, MachineError, Terminal, backend, backend::LaunchPlan, host::HostFacts, supervise,
     supervise::StopSignals,
 };
-use stead_model::{
-    Bytes, MachineFile, Memory, NodeName,
+use stead_os::{PathContext, chain};
+use stead_spec::{
+    Backend, BackendChoice, MachineFile,
     agent::ExecRequest,
-    cluster::{Backend, BackendChoice},
     machine::{ConsoleRate, Cpus, DiskArg, JailArg, MachineType, NicArg, PublishArg, RngArg},
     mounts::MountArg,
 };
-use stead_os::{PathContext, chain};
 use stead_standalone::{
     BootSource, Completion, Detached, MachineParams, MachineRecord, Program, ResolvedMachine, Startup,
     TempMachineDir, TerminalSize, check_no_pipes, may_drop_connections,
@@ -366,7 +366,7 @@ impl Start {
                 base = dir.to_owned();
             }
             if let Some(home) = app.context.tilde(&base) {
-                home.machine(&mut file);
+                file.expand_home(home);
             }
         }
         // Paths on the command line are relative to the current directory, not to the machine file.

@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::{fs, path::PathBuf};
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// Save a machine's screen as a PNG file. The machine must be created with `--screen`.
 #[derive(Debug, Args)]

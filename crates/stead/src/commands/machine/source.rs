@@ -6,9 +6,10 @@ use crate::{
     error::{Error, Result, ResultExt},
 };
 use std::{fs::File, io, os::unix::fs::FileTypeExt, path::Path};
+use stead_core::ImageName;
 use stead_image::{builtin_recipe, digest};
-use stead_model::{
-    ImageName, MachineFile,
+use stead_spec::{
+    MachineFile,
     machine::DiskArg,
     oci::Reference,
     recipe::{OciBase, RecipeKind},

@@ -6,7 +6,7 @@ use crate::{
 };
 use clap::Args;
 use std::{fmt::Write, path::Path};
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_provision::ssh::{check_ssh_path, ssh_quote};
 
 const SSH_PORT: u16 = 22;

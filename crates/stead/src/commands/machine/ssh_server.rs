@@ -6,7 +6,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// Serve one SSH connection to a machine on stdin and stdout (used by ssh).
 #[derive(Debug, Args)]

@@ -6,8 +6,8 @@ use crate::{
     progress,
 };
 use clap::Args;
+use stead_core::NodeName;
 use stead_machine::backend;
-use stead_model::NodeName;
 use stead_standalone::Detached;
 
 /// Start stopped machines, or resume suspended ones.

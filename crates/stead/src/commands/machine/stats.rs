@@ -6,7 +6,7 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::{Detached, Usage};
 
 /// Show the CPU, memory and disk usage of running machines.

@@ -5,7 +5,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::Detached;
 
 /// Shut down machines cleanly, and kill them if their grace period expires.

@@ -5,7 +5,7 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::Detached;
 
 /// Save the state of VMs and stop them; `start` resumes them.

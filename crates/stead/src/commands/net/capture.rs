@@ -19,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_network::capture;
 use stead_operations::lab::Lab;
 use tokio::task::{spawn_blocking, yield_now};

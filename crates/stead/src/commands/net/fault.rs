@@ -9,7 +9,7 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Add or remove faults of a link. `stead fault` injects every kind of fault.
 ///

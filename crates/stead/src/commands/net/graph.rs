@@ -14,8 +14,9 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
+use stead_cluster_file::Topology;
+use stead_core::ClusterName;
 use stead_machine::supervise;
-use stead_model::{ClusterName, Topology};
 use stead_operations::{lab, lab::Lab};
 use tokio::sync::watch;
 
@@ -69,7 +70,7 @@ impl Run for Graph {
             None => {
                 let (name, text) = crate::input::read_text(app, Path::new(&self.cluster))?;
                 let spec = crate::input::cluster_file(app, &name, &text)?;
-                Topology::from_spec(&spec).map_err(|stead_model::KeyError { key, reason }| {
+                Topology::from_spec(&spec).map_err(|stead_core::KeyError { key, reason }| {
                     Error::bad_input(format!("{name}: {key}: {reason}"))
                 })?
             }
@@ -159,7 +160,7 @@ fn sample(
     let partitions = state.partitions.iter().map(|partition| lab.describe(partition)).collect();
     let bad = state.wires.into_iter().map(|bad| (bad.wire.name.clone(), bad.faults.to_string()));
     let layout = app.host.layout(&name.parse::<ClusterName>()?);
-    let runs = |place: &&stead_model::cluster::topology::TopologyNode| {
+    let runs = |place: &&stead_cluster_file::topology::TopologyNode| {
         supervise::observe(&layout.node(&place.name)).is_some()
     };
     let running = lab.topology().nodes.iter().filter(runs).map(|place| place.name.to_string()).collect();

@@ -8,8 +8,9 @@ use crate::{
     progress,
 };
 use clap::Args;
+use stead_cluster_file::FaultRule;
+use stead_core::ClusterName;
 use stead_faults::Selection;
-use stead_model::{ClusterName, cluster::FaultRule};
 
 /// End the faults of one link, or those of all links and all partitions. `stead heal` also ends those of nodes.
 #[derive(Debug, Args)]

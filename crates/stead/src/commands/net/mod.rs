@@ -16,7 +16,7 @@ use crate::{
     error::{Error, Result},
     output,
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_network::faults::{WireState, WiresState};
 use stead_operations::lab::Lab;
 

@@ -9,7 +9,8 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_model::{ClusterName, cluster::FaultRule};
+use stead_cluster_file::FaultRule;
+use stead_core::ClusterName;
 
 /// Split the nodes into groups that cannot reach each other, as `stead fault --partition` does.
 ///

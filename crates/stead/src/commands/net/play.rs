@@ -7,7 +7,7 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Replay the cluster file's fault timeline. `stead up` also plays it whenever it changes the cluster.
 #[derive(Debug, Args)]

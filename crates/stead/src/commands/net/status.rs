@@ -8,7 +8,8 @@ use crate::{
 };
 use clap::Args;
 use std::collections::BTreeSet;
-use stead_model::{ClusterName, NodeName, cluster::separation};
+use stead_cluster_file::separation;
+use stead_core::{ClusterName, NodeName};
 use stead_network::faults::WiresState;
 use stead_operations::{lab, lab::Lab};
 

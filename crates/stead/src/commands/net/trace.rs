@@ -7,8 +7,9 @@ use crate::{
 };
 use clap::Args;
 use std::time::Duration;
-use stead_model::{ClusterName, faults::parse_time};
+use stead_core::ClusterName;
 use stead_operations::{lab, lab::TracedPath};
+use stead_spec::faults::parse_time;
 
 /// Trace a packet from one node to another, and show the return path if it differs.
 ///

@@ -17,9 +17,9 @@ use std::{
     time::Duration,
 };
 use stead_cluster::Capability;
+use stead_core::ClusterName;
 use stead_files::state;
 use stead_machine::console;
-use stead_model::ClusterName;
 
 /// How often `--follow` checks for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -26,7 +26,7 @@ use stead_agent::{
     },
 };
 use stead_cluster::{Record, access::remote};
-use stead_model::{ClusterName, NodeName};
+use stead_core::{ClusterName, NodeName};
 use stead_standalone::Detached;
 
 /// Copy files between this host and nodes.

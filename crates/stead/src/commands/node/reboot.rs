@@ -8,7 +8,7 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::plan::{Power, RebootOptions};
-use stead_model::ImageName;
+use stead_core::ImageName;
 
 /// Reboot nodes cleanly, one after another.
 ///

@@ -10,7 +10,7 @@ use crate::{
 use clap::Args;
 use std::time::Instant;
 use stead_cluster::{plan::Power, power};
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Stop individual nodes. `stead node start` or `stead up` starts them again.
 ///

@@ -6,7 +6,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_pod::{ca, kubernetes};
 
 /// Create the certificate authority (CA) for a cluster of pods, if it does not exist.

@@ -11,7 +11,7 @@ use crate::{
     cli::{App, command_group},
     error::{Error, Result},
 };
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_standalone::Detached;
 
 command_group! {

@@ -12,10 +12,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use stead_model::{
-    PodFile,
-    pod::{POD_FILE, Vmm},
-};
+use stead_pod::file::{POD_FILE, PodFile, Vmm};
 use stead_pod::{Pod, init, plan::Plan};
 
 /// Run an Incus or LXD cluster member in this pod until SIGTERM.
@@ -56,7 +53,7 @@ impl Run for Start {
                 let (name, text) = read_text(app, &path)?;
                 let mut file = PodFile::from_yaml(&name, &text)?;
                 if let Some(home) = app.context.tilde(&app.context.directory) {
-                    home.pod(&mut file);
+                    file.expand_home(home);
                 }
                 file
             }

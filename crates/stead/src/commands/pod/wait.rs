@@ -6,8 +6,8 @@ use crate::{
 };
 use clap::Args;
 use std::time::Duration;
-use stead_model::agent::EngineState;
 use stead_os::poll::Poller;
+use stead_spec::agent::EngineState;
 use tokio::time::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::up::recorded_request;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_operations::{
     snapshot,
     snapshot::{Contents, SnapshotName},

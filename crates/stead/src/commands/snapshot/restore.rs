@@ -14,7 +14,7 @@ use stead_cluster::{
     plan::Deletion,
     up::{UpReport, recorded_request},
 };
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 use stead_operations::snapshot::{Action, Existing, Keys, Restoration, SnapshotName};
 
 /// Reset a cluster to a snapshot and start it. All later changes are lost.

@@ -9,14 +9,14 @@ use crate::{
 };
 use std::path::Path;
 use stead_cluster::up::UpRequest;
-use stead_model::{
+use stead_compose::{Purpose, is_compose_file};
+use stead_core::{
     KeyError, SpecError,
-    compose::{Purpose, is_compose_file},
-    faults::Time,
     parameters::{Assignment, Parameters},
     redaction::is_secret_parameter,
 };
 use stead_scenario::{Experiment, Scenario, file::Workload};
+use stead_spec::faults::Time;
 
 /// The file that the user has named.
 pub struct TestFile {

@@ -16,8 +16,8 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use stead_core::{FailureKind, parameters::Assignment};
 use stead_machine::backend;
-use stead_model::{FailureKind, faults::Time, parameters::Assignment};
 use stead_scenario::{
     Experiment, OutputDir, Scenario,
     checks::{self, Verdict},
@@ -27,6 +27,7 @@ use stead_scenario::{
     schedule::Schedule,
     session::{Options, STACK_BYTES, Session, pin_images},
 };
+use stead_spec::faults::Time;
 use tokio::sync::{oneshot, watch};
 
 const INCONCLUSIVE: Exit = Exit(3);
@@ -254,7 +255,7 @@ fn run_session(app: &App, experiment: &Experiment, options: &Options, output: &O
     let host = pin_images(&app.host, experiment);
     let (interrupt, interrupted) = watch::channel(false);
     let (has_ended, ended) = oneshot::channel::<()>();
-    let progress = |line: &str| app.output.print_err(stead_model::text::one_line(line));
+    let progress = |line: &str| app.output.print_err(stead_core::text::one_line(line));
     thread::scope(|scope| {
         let mut session = None;
         app.block_on(async {

@@ -5,9 +5,11 @@ use crate::{
     error::Result,
 };
 use clap::{Args, ValueEnum};
-use stead_model::{ClusterSpec, MachineFile, Manifest, NodeSpec, PodFile, Recipe, config::Config};
+use stead_cluster_file::ClusterSpec;
 use stead_placement::Policy;
+use stead_pod::file::PodFile;
 use stead_scenario::Scenario;
+use stead_spec::{MachineFile, Manifest, NodeSpec, Recipe, config::Config};
 
 /// Print the JSON Schema of a file format.
 #[derive(Debug, Args)]

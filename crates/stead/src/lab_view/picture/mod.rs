@@ -10,12 +10,9 @@ mod tests;
 mod tiers;
 
 use layout::Layout;
-use stead_model::{
-    Topology,
-    cluster::{
-        ResolvedNic,
-        topology::{Segment, display::Group},
-    },
+use stead_cluster_file::{
+    ResolvedNic, Topology,
+    topology::{Segment, display::Group},
 };
 use tiers::{Graph, Kind};
 

@@ -5,7 +5,7 @@ use super::{
     layout::{MARGIN, Point, Rect},
 };
 use maud::{Markup, PreEscaped, html};
-use stead_model::cluster::topology::{Segment, display::Group};
+use stead_cluster_file::topology::{Segment, display::Group};
 
 const STYLE: &str = include_str!("svg.css");
 /// Upper bounds for the width of a character in the two font sizes of the style sheet, in pixels.

@@ -6,7 +6,7 @@ use super::{
     tiers::{Graph, Kind},
 };
 use std::{collections::BTreeSet, fs, ops::RangeInclusive, path::Path};
-use stead_model::{ClusterSpec, Topology};
+use stead_cluster_file::{ClusterSpec, Topology};
 
 fn parse(yaml: &str) -> Topology {
     Topology::from_spec(&ClusterSpec::from_yaml("lab.yaml", yaml).unwrap()).unwrap()

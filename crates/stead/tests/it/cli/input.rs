@@ -277,8 +277,11 @@ fn the_recipe_schema_has_the_system_keys_and_no_others() {
 fn a_node_named_any_gets_its_own_published_port() {
     let targets = |nodes: &str| {
         let yaml = format!("name: a\nimage: base\nnodes: {nodes}\npublish: ['127.0.0.1:80:any:80']\n");
-        let spec = stead_model::ClusterSpec::from_yaml("c.yaml", &yaml).unwrap();
-        spec.publish[0].targets(&spec.resolve()).iter().map(|node| node.name.to_string()).collect::<Vec<_>>()
+        let spec = stead_cluster_file::ClusterSpec::from_yaml("c.yaml", &yaml).unwrap();
+        stead_cluster_file::ResolvedNode::targets_of(&spec.publish[0], &spec.resolve())
+            .iter()
+            .map(|node| node.name.to_string())
+            .collect::<Vec<_>>()
     };
     assert_eq!(targets("[{name: a}, {name: b}]"), ["a", "b"]);
     assert_eq!(targets("[{name: a}, {name: any}]"), ["any"]);

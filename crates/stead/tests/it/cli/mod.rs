@@ -42,14 +42,14 @@ impl Sandbox {
 
     /// Writes the record of a cluster that is not running.
     fn cluster(&self, name: &str, nodes: u32) {
-        let spec = stead_model::ClusterSpec::from_yaml(
+        let spec = stead_cluster_file::ClusterSpec::from_yaml(
             "c.yaml",
             &format!("name: {name}\nimage: base\nnodes: {nodes}\n"),
         )
         .unwrap();
         let record = stead_cluster::Record {
             schema: 1,
-            engine: stead_model::EngineKind::None,
+            engine: stead_core::EngineKind::None,
             members: Default::default(),
             leaving: Default::default(),
             restoring: None,

@@ -3,7 +3,7 @@
 use super::{Sandbox, stead};
 use clap::{Arg, Command};
 use std::any::TypeId;
-use stead_model::ClusterName;
+use stead_core::ClusterName;
 
 /// Returns all commands and groups, including hidden ones, with their full names.
 fn commands() -> Vec<(String, Command)> {

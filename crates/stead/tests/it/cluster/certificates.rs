@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 use stead_agent::pki::ClusterCa;
-use stead_model::NodeSpec;
+use stead_spec::NodeSpec;
 use stead_testkit::stead_test;
 
 /// Gives a node's spec a certificate that expires in a month. `dir` is the cluster's directory.

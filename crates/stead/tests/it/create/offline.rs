@@ -17,7 +17,7 @@ fn init_writes_a_valid_file_and_never_overwrites_one() {
     assert_eq!(stead(dir.path(), "init --name lab --image kubernetes-node --control-planes 3").code, 0);
     let read = || fs::read_to_string(dir.path().join("cluster.yaml")).unwrap();
     let written = read();
-    let spec = stead_model::ClusterSpec::from_yaml("cluster.yaml", &written).unwrap();
+    let spec = stead_cluster_file::ClusterSpec::from_yaml("cluster.yaml", &written).unwrap();
     assert_eq!((spec.name.as_str(), spec.kubernetes.unwrap().control_planes), ("lab", Some(3)));
     let refused = stead(dir.path(), "init");
     assert!(refused.code == 2 && refused.stderr.contains("cluster.yaml already exists"), "{refused:?}");

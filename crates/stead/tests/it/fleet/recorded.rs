@@ -13,8 +13,8 @@ use std::{
     process::Command,
     thread,
 };
+use stead_core::instance::UNPROTECTED_MOVE;
 use stead_incus::Request;
-use stead_model::instance::UNPROTECTED_MOVE;
 use stead_testkit::binaries;
 
 #[test]

@@ -12,8 +12,8 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
 };
+use stead_core::format;
 use stead_fleet::rebalance::journal::{Entry, Journal};
-use stead_model::format;
 use stead_testkit::{
     released::{assert_opens, fixtures},
     stead_test,
@@ -30,8 +30,8 @@ fn state_of_clusters_opens() {
     assert_opens::<stead_operations::snapshot::Snapshot>("cluster-snapshot.");
     assert_opens::<stead_machine::NodeMachine>("node-machine.");
     assert_opens::<stead_machine::MachineState>("node-state.");
-    assert_opens::<stead_model::NodeSpec>("node-spec.");
-    assert_opens::<stead_model::Manifest>("image-manifest.");
+    assert_opens::<stead_spec::NodeSpec>("node-spec.");
+    assert_opens::<stead_spec::Manifest>("image-manifest.");
 }
 
 #[test]

@@ -157,7 +157,7 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
              echo '{{\"architecture\":\"{}\",\"os\":\"linux\",\"rootfs\":{{\"type\":\"layers\",\"diff_ids\":[\"sha256:{}\"]}}}}' >c.json && \
              echo '[{{\"Config\":\"c.json\",\"RepoTags\":[\"localhost/loaded:1\"],\"Layers\":[\"layer.tar\"]}}]' >manifest.json && \
              tar -cf ../damaged.tar *",
-            stead_model::Architecture::HOST.name(),
+            stead_core::Architecture::HOST.name(),
             "0".repeat(64)
         );
         assert!(Command::new("sh").args(["-c", &script]).current_dir(&w.state).status().unwrap().success());

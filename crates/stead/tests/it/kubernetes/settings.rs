@@ -140,7 +140,7 @@ fn every_setting_has_its_effect() {
     parts.run("a node reports its machine, minus a reservation", || {
         let (capacity, allocatable) = (&second["status"]["capacity"], &second["status"]["allocatable"]);
         let kib = |of: &Value| {
-            format!("{}B", of["memory"].as_str().unwrap()).parse::<stead_model::Bytes>().unwrap().0 >> 10
+            format!("{}B", of["memory"].as_str().unwrap()).parse::<stead_core::Bytes>().unwrap().0 >> 10
         };
         assert_eq!((&capacity["cpu"], &allocatable["cpu"]), (&json!("1"), &json!("900m")));
         // The kubelet also keeps 100 MiB free for eviction.

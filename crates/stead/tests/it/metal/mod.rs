@@ -21,8 +21,8 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, ChildStderr, Command, Stdio},
 };
-use stead_model::metal::{BootChoice, Partition, Slot};
 use stead_os::gpt::{SectorSize, Table};
+use stead_spec::metal::{BootChoice, Partition, Slot};
 use stead_testkit::{
     binaries,
     host::{command, run},

@@ -170,7 +170,7 @@ fn a_rack_gets_no_defaults_of_virtual_networks() {
     ));
     let read =
         |name| fs::read_to_string(w.state.join("metal/clusters/t-wired/nodes/n1/spec").join(name)).unwrap();
-    let network = stead_model::NodeSpec::from_json("node.json", &read("node.json")).unwrap().network;
+    let network = stead_spec::NodeSpec::from_json("node.json", &read("node.json")).unwrap().network;
     assert_eq!(format!("{:?}", network.nameservers), "[10.99.0.53]");
     assert!(network.interfaces[3].bond.as_ref().unwrap().arp_targets.is_empty());
     assert!(read("node.cmdline").contains(serial));

@@ -170,7 +170,7 @@ impl Api {
         let name = rack.lan.name;
         let printed = stead(rack.w, &rack.lan, &["kubernetes", "kubeconfig", name]);
         assert_eq!(printed.code, 0, "{}", printed.stderr);
-        let config: Value = stead_model::text::from_yaml("kubeconfig", &printed.stdout).unwrap();
+        let config: Value = stead_core::text::from_yaml("kubeconfig", &printed.stdout).unwrap();
         let (cluster, user) = (&config["clusters"][0]["cluster"], &config["users"][0]["user"]);
         let credentials = rack.w.state.display().to_string();
         for (file, data) in [

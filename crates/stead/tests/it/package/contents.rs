@@ -26,7 +26,7 @@ fn packages_are_complete_reproducible_and_pass_lintian() {
     let checked = succeed(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&*first.0));
     assert_eq!(checked.lines().count(), 4);
 
-    let deb = format!("_{}.deb", stead_model::Architecture::HOST);
+    let deb = format!("_{}.deb", stead_core::Architecture::HOST);
     let run = |program, option, suffix| succeed(Command::new(program).arg(option).arg(first.file(suffix)));
     for listing in
         [run("dpkg-deb", "-c", deb.as_str()), run("rpm", "-qlp", ".rpm"), run("tar", "-tf", ".tar.gz")]

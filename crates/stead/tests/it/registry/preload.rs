@@ -3,8 +3,8 @@
 use super::{DATA_BYTES, Fixture, Registry, skopeo};
 use serde_json::{Value, json};
 use std::fs;
+use stead_core::{Architecture, Failure};
 use stead_image::{Store, digest};
-use stead_model::{Architecture, Failure};
 use stead_testkit::stead_test;
 
 #[stead_test(files, programs("docker-registry", "skopeo", "mksquashfs"))]

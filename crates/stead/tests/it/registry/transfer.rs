@@ -5,8 +5,8 @@ use serde_json::json;
 use std::{
     collections::BTreeSet, io::Write, os::unix::fs::PermissionsExt, sync::atomic::AtomicU64, time::Duration,
 };
+use stead_core::Digest;
 use stead_image::{Store, architecture, digest};
-use stead_model::Digest;
 
 /// The contents of the layer that all test nodes share.
 fn base() -> Vec<u8> {

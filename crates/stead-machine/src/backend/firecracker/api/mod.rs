@@ -25,12 +25,12 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_agent::vsock::Service;
-use stead_model::{
+use stead_core::rate_limit::{Limits, Rate};
+use stead_network::private_taps;
+use stead_spec::{
     machine::{PublishArg, RngArg},
     node::VmBoot,
-    rate_limit::{Limits, Rate},
 };
-use stead_network::private_taps;
 
 /// Firecracker's limit on vCPUs per machine.
 const MAX_CPUS: u32 = 32;

@@ -4,7 +4,8 @@ use crate::{
     machine::{Extras, NodeFiles, Owner},
     stored::tests::machine,
 };
-use stead_model::{Bytes, cluster::Backend, machine::ConsoleRate};
+use stead_core::Bytes;
+use stead_spec::{Backend, machine::ConsoleRate};
 use stead_testkit::firecracker::validate;
 
 const OLD: Version = Version::OLDEST;

@@ -3,6 +3,7 @@
 use super::{super::moves::with_mover, gauge::value_of, plan::Id};
 use crate::chain;
 use std::{fs, io, path::Path, time::Duration};
+use stead_core::instance::STOPPED;
 use stead_incus::{
     Client, Error,
     requests::instances::StateAction,
@@ -10,7 +11,6 @@ use stead_incus::{
     types::{Config, Devices},
 };
 use stead_instance::{id_of, mover::Move};
-use stead_model::instance::STOPPED;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// Grace period before a stopping instance is killed. It is short because the node stays low on memory until the

@@ -4,11 +4,11 @@
 
 use super::plan::{Candidate, Id};
 use std::collections::BTreeSet;
+use stead_core::instance::{GROUP, GROUP_MODE, OOM_SKIP, ROLES, protects};
 use stead_incus::{
     mobility::MoveRules,
     types::{Instance, Member, Project},
 };
-use stead_model::instance::{GROUP, GROUP_MODE, OOM_SKIP, ROLES, protects};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// Returns the instances running on `member`, each with the subset of `others` that it may move to.

@@ -10,7 +10,8 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::{Bytes, pressure::Pressure};
+use stead_core::Bytes;
+use stead_spec::pressure::Pressure;
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// PSI trigger: notify when processes stall on memory for 0.1 s within 2 s. Unprivileged users may only use windows

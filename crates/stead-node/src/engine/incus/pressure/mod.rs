@@ -20,6 +20,7 @@ use crate::{
 use gauge::{Gauge, Memory, PressureEvents};
 use plan::{Candidate, Escalation, Facts, Id, Next, Step};
 use std::{collections::BTreeMap, future::pending, path::Path, time::Duration};
+use stead_core::Bytes;
 use stead_incus::{
     Scope,
     mobility::MoveRules,
@@ -28,7 +29,7 @@ use stead_incus::{
     types::{Instance, Member, Resources, Server},
 };
 use stead_instance::protection::{Access, Storage};
-use stead_model::{Bytes, agent::EventKind, pressure::Pressure};
+use stead_spec::{agent::EventKind, pressure::Pressure};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
-use stead_model::pressure::Pressure;
+use stead_spec::pressure::Pressure;
 
 /// Identifies an instance by project and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -153,7 +153,7 @@ pub fn next(facts: Facts<'_>) -> Next {
 mod tests {
     use super::*;
     use proptest::{collection::vec, option, prelude::*};
-    use stead_model::Bytes;
+    use stead_core::Bytes;
 
     const MIB: u64 = 1 << 20;
 

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::NodeName;
+use stead_core::NodeName;
 use stead_os::poll::Poller;
 use tokio::time::{Instant, sleep};
 

@@ -2,10 +2,8 @@
 
 use serde_json::json;
 use std::collections::BTreeMap;
-use stead_model::{
-    EngineFacts,
-    agent::{Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY},
-};
+use stead_core::EngineFacts;
+use stead_spec::agent::{Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY};
 
 pub const KUBECONFIG: &str = "kubeconfig";
 

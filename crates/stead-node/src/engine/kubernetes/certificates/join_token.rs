@@ -7,7 +7,8 @@ use super::pki::{ClusterKeys, Pair};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use stead_model::{NodeName, agent::Token};
+use stead_core::NodeName;
+use stead_spec::agent::Token;
 
 /// Maximum token length, in characters. A control plane's token takes 12 KiB.
 const MAX_LENGTH: usize = 256 << 10;

@@ -11,7 +11,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
-use stead_model::format::{Format, Stored};
+use stead_core::format::{Format, Stored};
 use time::{Duration, OffsetDateTime};
 
 /// Validity of CA certificates, which is longer than any cluster is expected to exist.

@@ -13,8 +13,8 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
 };
-use stead_model::{
-    ClusterName, NodeName,
+use stead_core::{ClusterName, NodeName};
+use stead_spec::{
     kubernetes::{
         API_PORT, Component, DOMAIN, KubernetesSpec, PodNetwork, ProxyMode, REGISTRY_PACKAGE, Registry, Taint,
     },
@@ -22,8 +22,8 @@ use stead_model::{
     recipe::{Readiness, Restart, Service},
 };
 
-pub use stead_model::kubernetes::PROXY_HEALTH_PORT;
-use stead_model::kubernetes::{Bootstrap, NodeResources, is_kubelet_label, proxy_flags};
+pub use stead_spec::kubernetes::PROXY_HEALTH_PORT;
+use stead_spec::kubernetes::{Bootstrap, NodeResources, is_kubelet_label, proxy_flags};
 
 /// Loopback port on every node that forwards to a reachable API server.
 pub const LOCAL_API_PORT: u16 = 6444;
@@ -685,7 +685,7 @@ mod tests {
 
     #[test]
     fn reservations_depend_on_the_role_and_the_machine() {
-        let facts = NodeFacts { memory: stead_model::Bytes(1 << 30).into(), ..NodeFacts::default() };
+        let facts = NodeFacts { memory: stead_core::Bytes(1 << 30).into(), ..NodeFacts::default() };
         let reserved = |more| with_facts(&facts, more, |c| parsed(c.kubelet_file())["kubeReserved"].take());
         assert_eq!(reserved(json!({})), Value::Null);
         assert_eq!(

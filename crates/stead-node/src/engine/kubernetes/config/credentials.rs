@@ -22,10 +22,8 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_agent::Identity;
-use stead_model::{
-    NodeName,
-    kubernetes::{API_PORT, DOMAIN},
-};
+use stead_core::NodeName;
+use stead_spec::kubernetes::{API_PORT, DOMAIN};
 use time::OffsetDateTime;
 
 /// The superuser group, which bypasses authorization.

@@ -7,8 +7,8 @@
 use crate::sys::{command::run, reaper::Reaper};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, io::BufRead as _, iter, net::IpAddr, time::Duration};
-use stead_model::kubernetes::KubernetesSpec;
 use stead_os::{CommandError, Program};
+use stead_spec::kubernetes::KubernetesSpec;
 
 /// The bit that portmap reserves for its iptables backend. Its nftables backend does not use it.
 const MARK: &str = "0x2000";

@@ -11,7 +11,7 @@ use crate::engine::kubernetes::{
 };
 use serde_json::{Value, json};
 use std::{fs, io, path::PathBuf};
-use stead_model::kubernetes::DOMAIN;
+use stead_spec::kubernetes::DOMAIN;
 
 /// The kinds allowed in an image's manifests, each with its resource name and whether it is namespaced.
 const KINDS: [(&str, &str, bool); 17] = [

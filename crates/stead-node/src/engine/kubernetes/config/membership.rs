@@ -8,10 +8,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
 };
-use stead_model::{
-    format,
-    format::{Format, Stored},
-};
+use stead_core::format::{self, Format, Stored};
 
 const FILE: &str = "stead.json";
 

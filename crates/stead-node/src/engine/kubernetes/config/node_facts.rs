@@ -1,7 +1,8 @@
 //! Facts about the node that the components' configuration depends on, but that are not in the node spec.
 
 use std::sync::OnceLock;
-use stead_model::{Bytes, kubernetes::ProxyMode};
+use stead_core::Bytes;
+use stead_spec::kubernetes::ProxyMode;
 use tokio::sync::OnceCell;
 
 /// What the node has found out about itself since it booted. `node_setup` fills in the values.

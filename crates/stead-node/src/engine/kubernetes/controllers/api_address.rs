@@ -22,7 +22,7 @@ use std::{
     net::IpAddr,
     time::{Duration, Instant},
 };
-use stead_model::agent::EventKind;
+use stead_spec::agent::EventKind;
 use tokio::time::{sleep, timeout};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";

@@ -15,8 +15,8 @@ use crate::engine::kubernetes::{
 };
 use serde_json::json;
 use std::net::SocketAddr;
-use stead_model::kubernetes::API_PORT;
 use stead_os::poll::backoff;
+use stead_spec::kubernetes::API_PORT;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},

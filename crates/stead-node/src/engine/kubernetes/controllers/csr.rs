@@ -11,7 +11,7 @@ use crate::engine::kubernetes::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, net::IpAddr};
-use stead_model::NodeName;
+use stead_core::NodeName;
 use x509_parser::{
     certification_request::X509CertificationRequest,
     extensions::{GeneralName, ParsedExtension},

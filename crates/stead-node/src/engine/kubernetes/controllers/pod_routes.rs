@@ -3,7 +3,7 @@
 use crate::engine::kubernetes::{
     Member, RETRY_INTERVAL, api::objects::Node, health::warnings::Warnings, network::pod_network,
 };
-use stead_model::kubernetes::PodNetwork;
+use stead_spec::kubernetes::PodNetwork;
 use tokio::{sync::watch, time::timeout};
 
 impl Member {

@@ -11,8 +11,8 @@ use crate::{
     sys::blocking::blocking,
 };
 use std::time::{Duration, Instant};
-use stead_model::agent::EventKind;
 use stead_os::poll::Poller;
+use stead_spec::agent::EventKind;
 use tokio::time::sleep;
 
 /// Interval between checks for certificates that are due for renewal.

@@ -31,13 +31,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::{Duration, Instant},
 };
+use stead_core::names::MacAddress;
 use stead_http::client::Connection;
-use stead_model::{
+use stead_os::poll::{Poller, backoff};
+use stead_spec::{
     agent::EventKind,
     kubernetes::{PodNetwork, ProxyMode},
-    names::MacAddress,
 };
-use stead_os::poll::{Poller, backoff};
 use tokio::{
     net::TcpStream,
     sync::watch,

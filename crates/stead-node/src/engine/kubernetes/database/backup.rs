@@ -31,8 +31,9 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stead_model::{agent::BACKUP, format};
+use stead_core::format;
 use stead_os::Program;
+use stead_spec::agent::BACKUP;
 use tokio::time::timeout;
 
 /// Directories next to [`BACKUP`].

@@ -20,7 +20,7 @@ use crate::{
     sys::blocking::blocking,
 };
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Instant};
-use stead_model::agent::{EngineState, EventKind, ServiceState};
+use stead_spec::agent::{EngineState, EventKind, ServiceState};
 
 /// etcd is in a crash loop if it restarts this many times without becoming ready. A single exit is not enough, because
 /// the process may simply have been killed.

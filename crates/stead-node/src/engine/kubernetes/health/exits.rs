@@ -6,7 +6,7 @@ use std::{
     collections::BTreeSet,
     time::{Duration, UNIX_EPOCH},
 };
-use stead_model::{
+use stead_spec::{
     agent::exits::{ExitLine, RECORDING},
     faults::Process,
 };
@@ -33,7 +33,7 @@ pub async fn record(handle: Handle, runtime: Cri) {
             if ago(exit.started) <= Duration::from_millis(handle.uptime_ms()) {
                 let label = |key: &str| container.labels.get(key).map_or("", String::as_str);
                 let pod = [label("io.kubernetes.pod.namespace"), label("io.kubernetes.pod.name")].join("/");
-                let cause = if exit.is_out_of_memory { stead_model::agent::OUT_OF_MEMORY } else { "" };
+                let cause = if exit.is_out_of_memory { stead_spec::agent::OUT_OF_MEMORY } else { "" };
                 let line = ExitLine::Exited {
                     process: Process::Pod(pod),
                     ago_ms: ago(exit.finished).as_millis().try_into().unwrap_or(0),

@@ -21,7 +21,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
-use stead_model::{
+use stead_spec::{
     agent::{Readiness, ReadinessCheck, ServiceState, Unready},
     kubernetes::{API_PORT, Component, DOMAIN, PodNetwork},
 };

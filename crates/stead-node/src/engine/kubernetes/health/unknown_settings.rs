@@ -9,8 +9,8 @@ use crate::{
 };
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, time::Duration};
-use stead_model::kubernetes::Component;
 use stead_os::poll::Poller;
+use stead_spec::kubernetes::Component;
 
 /// How long to look for the message. The components log it when they start, which is slow under emulation.
 const TIMEOUT: Duration = Duration::from_secs(120);

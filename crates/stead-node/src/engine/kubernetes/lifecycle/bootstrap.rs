@@ -27,11 +27,11 @@ use std::{
     sync::{Arc, PoisonError},
     time::Duration,
 };
-use stead_model::{
+use stead_os::poll::{Poller, backoff};
+use stead_spec::{
     agent::{EngineState, EngineStatus, EventKind, Token},
     node::EngineRole,
 };
-use stead_os::poll::{Poller, backoff};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},

@@ -26,11 +26,11 @@ use std::{
     pin::pin,
     time::Duration,
 };
-use stead_model::{
+use stead_os::Program;
+use stead_spec::{
     kubernetes::{API_PORT, Component, DOMAIN},
     recipe::Service,
 };
-use stead_os::Program;
 use tokio::time::sleep;
 
 /// kubeadm itself waits up to four minutes each for the control plane and the kubelet.
@@ -227,7 +227,7 @@ impl Context<'_> {
     }
 
     fn registration(&self) -> Value {
-        let taint = |t: &stead_model::kubernetes::Taint| json!({ "key": t.key, "value": t.value, "effect": t.effect.to_string() });
+        let taint = |t: &stead_spec::kubernetes::Taint| json!({ "key": t.key, "value": t.value, "effect": t.effect.to_string() });
         json!({
             "name": self.node, "criSocket": format!("unix://{}", paths::RUNTIME),
             "taints": self.spec.taints.iter().map(taint).collect::<Vec<_>>(),
@@ -449,7 +449,8 @@ pub fn remove_kubelet_config() -> Result<(), (PathBuf, io::Error)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::{ClusterName, NodeName, kubernetes::KubernetesSpec};
+    use stead_core::{ClusterName, NodeName};
+    use stead_spec::kubernetes::KubernetesSpec;
 
     fn with<T>(act: impl FnOnce(Context<'_>) -> T) -> T {
         let spec: KubernetesSpec = serde_json::from_value(json!({

@@ -14,8 +14,8 @@ use crate::{
     },
 };
 use std::{path::Path, sync::Arc, time::Instant};
-use stead_model::kubernetes::Bootstrap;
 use stead_os::poll::backoff;
+use stead_spec::kubernetes::Bootstrap;
 use tokio::time::sleep;
 
 impl Member {

@@ -34,14 +34,14 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use stead_model::{
-    EngineFacts,
+use stead_core::EngineFacts;
+use stead_os::Program;
+use stead_spec::{
     agent::EventKind,
     kubeadm::{Translated, VERSION, translate},
     kubernetes::{API_PORT, Bootstrap, KubernetesSpec, PodNetwork, ProxyMode},
     node::{EngineRole, EngineSpec},
 };
-use stead_os::Program;
 use tokio::time::sleep;
 
 /// The user's kubeadm configuration.

@@ -6,8 +6,8 @@
 use crate::engine::kubernetes::{FAST_POLL_INTERVAL, Member, health::warnings::Warnings};
 use serde_json::Value;
 use std::{net::SocketAddr, time::Duration};
-use stead_model::kubernetes::ProxyMode;
 use stead_os::poll::{Poller, backoff};
+use stead_spec::kubernetes::ProxyMode;
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep, timeout},

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
-use stead_model::NodeName;
+use stead_core::NodeName;
 
 /// Node annotation that reports whether the node can forward Service traffic. The Ready condition is not sufficient,
 /// because a Node becomes Ready before it can forward. Nodes that Stead does not manage never get this annotation.

@@ -17,12 +17,12 @@ use crate::{
 };
 use ipnet::IpNet;
 use std::{collections::BTreeSet, fmt::Write as _, fs, io, net::IpAddr, path::Path, time::Duration};
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_os::{CommandError, Program};
+use stead_spec::{
     kubernetes::{API_PORT, KubernetesSpec, ProxyMode},
     node::Route,
 };
-use stead_os::{CommandError, Program};
 
 /// Path of the generated nftables ruleset.
 const RULES: &str = "/run/stead/pods.nft";

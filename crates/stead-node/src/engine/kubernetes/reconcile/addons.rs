@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use serde_json::{Map, Value};
-use stead_model::agent::{FailureCause, ReconcileFailure, ReconcileReport};
+use stead_spec::agent::{FailureCause, ReconcileFailure, ReconcileReport};
 
 /// The annotation with the digest of the version that was last applied.
 const APPLIED: &str = "stead/applied";

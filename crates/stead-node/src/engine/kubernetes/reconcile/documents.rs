@@ -14,8 +14,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-use stead_model::agent::{FailureCause, ReconcileFailure, ReconcileReport};
 use stead_os::{CommandError, Program};
+use stead_spec::agent::{FailureCause, ReconcileFailure, ReconcileReport};
 
 /// Timeout for one `kubectl apply`.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);

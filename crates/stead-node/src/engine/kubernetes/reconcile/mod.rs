@@ -25,8 +25,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_spec::{
     agent::{EventKind, FailureCause, ReconcileFailure, ReconcileReport, ReconcileRequest},
     node::EngineRole,
 };
@@ -50,9 +50,9 @@ struct Record {
     nodes: BTreeMap<NodeName, nodes::Applied>,
 }
 
-impl stead_model::format::Stored for Record {
-    const FORMAT: stead_model::format::Format =
-        stead_model::format::Format::new("record of applied Kubernetes objects");
+impl stead_core::format::Stored for Record {
+    const FORMAT: stead_core::format::Format =
+        stead_core::format::Format::new("record of applied Kubernetes objects");
 }
 
 impl Record {
@@ -67,7 +67,7 @@ impl Record {
             stored => stored.map_err(|e| api_failure(&subject, &e))?,
         };
         let Some(text) = stored.data.get(RECORD_KEY) else { return Ok(Self::default()) };
-        stead_model::format::decode(text).map_err(|e| ReconcileFailure {
+        stead_core::format::decode(text).map_err(|e| ReconcileFailure {
             subject,
             error: chain(&e),
             cause: FailureCause::Refused,
@@ -76,7 +76,7 @@ impl Record {
 
     async fn save(&self, api: &ApiClient) -> Result<(), ReconcileFailure> {
         let subject = format!("ConfigMap kube-system/{RECORD_NAME}");
-        let text = stead_model::format::encode(self).map_err(|e| ReconcileFailure {
+        let text = stead_core::format::encode(self).map_err(|e| ReconcileFailure {
             subject: subject.clone(),
             error: chain(&e),
             cause: FailureCause::Refused,

@@ -12,8 +12,8 @@ use crate::engine::kubernetes::api::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use stead_model::{
-    NodeName,
+use stead_core::NodeName;
+use stead_spec::{
     agent::{NodeSettings, ReconcileReport},
     kubernetes::Taint,
 };

@@ -10,7 +10,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_model::container_runtime::{ANY_REGISTRY, CACHE_TOKEN_HEADER, Endpoint, RegistrySpec};
+use stead_spec::container_runtime::{ANY_REGISTRY, CACHE_TOKEN_HEADER, Endpoint, RegistrySpec};
 
 /// The directory of generated files. It does not survive a reboot, even with a persistent root.
 const GENERATED: &str = "/run/stead/containerd";
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
     use crate::engine::kubernetes::runtime::{example, listing};
     use serde_json::json;
-    use stead_model::kubernetes::Registry;
+    use stead_spec::kubernetes::Registry;
 
     #[test]
     fn files_of_containerd() {

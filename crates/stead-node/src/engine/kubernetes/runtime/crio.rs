@@ -9,7 +9,7 @@ use crate::engine::kubernetes::config::components::ConfigFile;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
 use std::{fmt::Write as _, fs};
-use stead_model::container_runtime::Endpoint;
+use stead_spec::container_runtime::Endpoint;
 
 const CONFIG: &str = "/etc/crio/crio.conf.d/10-stead.conf";
 const REGISTRIES: &str = "/etc/containers/registries.conf.d/10-stead.conf";

@@ -23,11 +23,11 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use stead_model::{
+use stead_os::{CommandError, Program, poll::backoff};
+use stead_spec::{
     container_runtime::{PINNED_LABEL, Runtime},
     oci::archive_names,
 };
-use stead_os::{CommandError, Program, poll::backoff};
 use tokio::time::{Instant, sleep};
 
 /// containerd's content store, with one file per blob named by its SHA-256 (`plugins/content/local`).

@@ -11,7 +11,7 @@ mod image_import;
 use super::{Member, POLL_INTERVAL, STOP_TIMEOUT, config::components::ConfigFile, error::KubernetesError};
 use crate::{chain, subcommands::shims, sys::blocking::blocking};
 use std::{collections::BTreeMap, fs, sync::Arc, time::Instant};
-use stead_model::{
+use stead_spec::{
     agent::EventKind,
     container_runtime::{CREDENTIALS_UPDATE, Runtime, RuntimeSpec},
     kubernetes::Registry,

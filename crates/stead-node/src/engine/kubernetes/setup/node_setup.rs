@@ -21,8 +21,8 @@ use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use stead_model::kubernetes::{API_PORT, Component, NodeResources};
 use stead_os::{CommandError, PathContext, PathError, Program};
+use stead_spec::kubernetes::{API_PORT, Component, NodeResources};
 use tokio::{sync::watch, time::sleep};
 
 /// Where kubectl looks for its configuration in `stead shell` and `stead exec`.

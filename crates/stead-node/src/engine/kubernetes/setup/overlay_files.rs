@@ -12,12 +12,9 @@ use std::{
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown, symlink},
     path::{Path, PathBuf},
 };
-use stead_model::{
-    format,
-    format::{Format, Stored},
-    mounts::NodeMount,
-};
+use stead_core::format::{self, Format, Stored};
 use stead_os::{PathContext, PathError, ignore_missing};
+use stead_spec::mounts::NodeMount;
 
 /// Name of the record in the engine's directory.
 const RECORD: &str = "overlay-files.json";

@@ -13,7 +13,7 @@ use std::{
     os::unix::fs::{FileExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
-use stead_model::Bytes;
+use stead_core::Bytes;
 use stead_os::{PathContext, PathError};
 
 const MEMINFO: &str = "/proc/meminfo";

@@ -31,12 +31,12 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_model::{
+use stead_os::{CommandError, PathContext as _, PathError, Program};
+use stead_spec::{
     agent::EventKind,
     node::{DATA_LABEL, GROWTH_MARK, GROWTH_MARK_OFFSET},
     recipe::{DiskRule, Filesystem},
 };
-use stead_os::{CommandError, PathContext as _, PathError, Program};
 
 /// The timeout for each program. It is long, because killing resize2fs damages the filesystem.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);

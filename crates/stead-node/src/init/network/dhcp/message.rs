@@ -6,7 +6,7 @@ use dhcproto::{
 };
 use ipnet::Ipv4Net;
 use std::{net::Ipv4Addr, time::Duration};
-use stead_model::node::Route;
+use stead_spec::node::Route;
 
 /// Size of the fixed fields and the magic cookie, which precede the options.
 const HEADER_BYTES: usize = 240;

@@ -17,7 +17,7 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_model::{agent::EventKind, node::NetworkSpec};
+use stead_spec::{agent::EventKind, node::NetworkSpec};
 use tokio::{net::UdpSocket, sync::oneshot, time::Instant};
 
 /// Resolves when an interface has obtained its first lease.

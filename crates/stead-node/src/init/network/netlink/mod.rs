@@ -20,11 +20,8 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
-use stead_model::{
-    cluster::BondMode,
-    names::MacAddress,
-    node::{Bond, Neighbour, NetworkSpec, Route, SharedRoute},
-};
+use stead_core::names::MacAddress;
+use stead_spec::node::{Bond, BondMode, Neighbour, NetworkSpec, Route, SharedRoute};
 
 /// Interval at which a bond checks its links, in milliseconds. Failover takes two or three checks.
 const BOND_MONITOR_MS: u32 = 100;

@@ -15,12 +15,12 @@ use crate::{
 };
 use clap::Args;
 use jiff::Timestamp;
+use stead_core::RemoteName;
 use stead_fleet::{
     channel::{Channels, Moved, short},
     remote::RemoteError,
 };
 use stead_incus::Client;
-use stead_model::RemoteName;
 
 command_group! {
     /// Manage image channels: aliases such as alpine/stable that stay on the version you choose.

@@ -7,9 +7,9 @@ use crate::{
     error::{Error, Result, ResultExt},
 };
 use clap::Args;
+use stead_core::{ImageName, RemoteName};
 use stead_fleet::channel::{ChannelName, Channels};
 use stead_incus::{Dialect, types::InstanceKind};
-use stead_model::{ImageName, RemoteName};
 
 /// Point a channel at an image, creating the channel if needed.
 ///

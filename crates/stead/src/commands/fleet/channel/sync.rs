@@ -7,8 +7,8 @@ use crate::{
     error::{Result, ResultExt},
 };
 use clap::Args;
+use stead_core::RemoteName;
 use stead_fleet::channel::{ChannelName, Channels, short};
-use stead_model::RemoteName;
 
 /// Update channels to match another cluster.
 ///

@@ -15,14 +15,14 @@ use crate::{
 use clap::{Args, ValueHint, builder::NonEmptyStringValueParser};
 use std::{fs, os::unix::fs::FileTypeExt, path::Path};
 use stead_cluster::{Record, access::remote};
+use stead_core::{ClusterName, ImageName};
 use stead_image::kernel::{
     MAX_FILE_BYTES,
     build::{KernelRequest, SourceRequest},
     config::Config,
     read_config_file,
 };
-use stead_model::{
-    ClusterName, ImageName,
+use stead_spec::{
     agent::ExecRequest,
     kernel_source::{KernelDownload, KernelSource},
     recipe::Debian,

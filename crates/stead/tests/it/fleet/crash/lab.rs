@@ -4,7 +4,7 @@ use super::{super::client::run, Fault, SOURCE, TARGET};
 use crate::{common::CommandOutput, fleet::Fleet};
 use rustix::process::Pid;
 use std::{fs, path::PathBuf, time::Duration};
-use stead_model::instance::DROP_LINKS_AND_ACLS;
+use stead_core::instance::DROP_LINKS_AND_ACLS;
 use stead_testkit::wait::within;
 
 pub const MEMBERS: [&str; 3] = ["node1", SOURCE, TARGET];

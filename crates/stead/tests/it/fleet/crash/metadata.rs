@@ -3,7 +3,7 @@
 
 use super::{Fault, Lab, Matrix, SOURCE, TARGET, command::Running, guest::Guest, lab::DIR, moves::drain};
 use crate::fleet::client::run;
-use stead_model::instance::DROP_LINKS_AND_ACLS;
+use stead_core::instance::DROP_LINKS_AND_ACLS;
 use stead_testkit::stead_test;
 
 /// `user:1234:rw, group::---, mask::rw`

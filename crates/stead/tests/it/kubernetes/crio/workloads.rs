@@ -11,7 +11,7 @@ use crate::{
         registries::{Node, check_pulls, cluster_file, load_from_pipe, servers::Servers, with_proxy},
     },
 };
-use stead_model::container_runtime::Runtime;
+use stead_spec::container_runtime::Runtime;
 use stead_testkit::{parts::Parts, stead_test, wait::within};
 
 const CLUSTER: &str = "t-kcrio";

@@ -4,7 +4,8 @@ use super::{CHART, IMAGE, Kube, RELEASE};
 use crate::common::{World, decode_output, eventually, helm};
 use serde_json::{Value, json};
 use std::process::Command;
-use stead_model::{pod::LAN_PORT, text};
+use stead_core::text;
+use stead_pod::file::LAN_PORT;
 use stead_testkit::stead_test;
 
 const CLUSTER: &str = "t-chartpolicy";

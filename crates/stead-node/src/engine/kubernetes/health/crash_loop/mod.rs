@@ -20,7 +20,7 @@ use std::{
     sync::{MutexGuard, PoisonError},
     time::Duration,
 };
-use stead_model::agent::{CrashLoop, ServiceState};
+use stead_spec::agent::{CrashLoop, ServiceState};
 use tokio::{
     sync::broadcast::{Receiver, error::RecvError},
     time::{sleep, timeout},

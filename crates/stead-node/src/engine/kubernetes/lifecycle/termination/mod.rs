@@ -23,7 +23,7 @@ use futures_util::future::join_all;
 use plan::{ContainerStop, Hook, PodStop};
 use serde_json::json;
 use std::{io, time::Duration};
-use stead_model::agent::EventKind;
+use stead_spec::agent::EventKind;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},

@@ -1,0 +1,291 @@
+use super::{interpolation::Variables, *};
+use proptest::prelude::*;
+use stead_cluster_file::ClusterSpec;
+use stead_spec::{
+    program::{ImageSettings, NodeImage},
+    recipe::ContainerConfig,
+};
+
+/// Variables and files, by name.
+struct Host(&'static [(&'static str, &'static str)]);
+
+impl Surroundings for Host {
+    fn variable(&self, name: &str) -> Option<String> {
+        self.0.iter().find(|(own, _)| *own == name).map(|(_, value)| (*value).to_owned())
+    }
+    fn read(&self, path: &Path) -> io::Result<String> {
+        self.variable(&path.to_string_lossy()).ok_or(io::ErrorKind::NotFound.into())
+    }
+    fn kind(&self, path: &Path) -> PathKind {
+        if self.read(path).is_ok() { PathKind::FileOrDirectory } else { PathKind::Missing }
+    }
+    fn directory_name(&self) -> String {
+        "My_App".to_owned()
+    }
+}
+
+impl Variables for Host {
+    fn get(&self, name: &str) -> Option<String> {
+        self.variable(name)
+    }
+    fn report_unset(&self, _: &str) {}
+}
+
+const HOST: Host = Host(&[
+    ("SET", "1"),
+    ("EMPTY", ""),
+    (".env", "TAG=7\nSET=overridden\n"),
+    ("db.env", "FROM_FILE=${TAG}\nMODE=file\n"),
+    ("./db.conf", ""),
+]);
+
+fn images(project: &Project) -> BTreeMap<String, NodeImage> {
+    let config = ContainerConfig {
+        entrypoint: vec!["entry".into()],
+        command: vec!["default".into()],
+        user: Some("db".into()),
+        ..ContainerConfig::default()
+    };
+    let settings =
+        ImageSettings { config, volumes: vec!["/data/".into()], ports: vec![5432], health_test: Vec::new() };
+    let image = NodeImage { name: "image".parse().unwrap(), settings };
+    project.services.iter().map(|service| (service.name.clone(), image.clone())).collect()
+}
+
+fn convert(yaml: &str) -> Result<ClusterSpec, String> {
+    convert_for(Purpose::Up, yaml)
+}
+
+fn convert_for(purpose: Purpose, yaml: &str) -> Result<ClusterSpec, String> {
+    let project = Project::read("compose.yaml", yaml, &HOST).map_err(|error| error.to_string())?;
+    project
+        .cluster(&images(&project), Storage { purpose, volumes: Path::new("/volumes") })
+        .map_err(|error| error.to_string())
+}
+
+const FILE: &str = r#"
+x-db: &db
+  image: db:${TAG}
+  env_file: db.env
+  environment: [MODE=$SET, UNSET]
+  healthcheck: { test: ping $$MODE, timeout: 2s, start_period: 1m30s }
+services:
+  app:
+    image: app
+    entrypoint: sh -c 'a "b c"'
+    deploy: { replicas: 2, resources: { limits: { memory: 0.5g } } }
+    ports: ["8080:80", "53:53/udp"]
+    depends_on: { migrate: { condition: service_completed_successfully } }
+    post_start: [{ command: greet, user: root }]
+  migrate:
+    image: app
+    command: [migrate, 1]
+    depends_on: { db_1: { condition: service_healthy } }
+  db_1:
+    <<: *db
+    restart: unless-stopped
+    hostname: first
+    volumes: [data:/data, ./db.conf:/etc/db.conf:ro, /var/run/docker.sock:/var/run/docker.sock]
+    networks: { default: { ipv4_address: 172.20.0.2 } }
+    ulimits: { memlock: -1 }
+    group_add: [audit]
+  db_2:
+    <<: *db
+    depends_on: [db_1]
+    cap_add: [NET_ADMIN]
+  debug: { image: debug, profiles: [tools] }
+networks: { default: { ipam: { config: [{ subnet: 172.20.0.0/24 }] } } }
+volumes: { data: }
+"#;
+
+#[test]
+fn a_project_becomes_a_cluster_with_probes() {
+    assert!(is_compose_file(FILE) && !is_compose_file("name: a\nnodes: 1\nservices: {}"));
+    let project = Project::read("compose.yaml", FILE, &HOST).unwrap();
+    assert_eq!(project.services[0].image, "db:7");
+    assert_eq!(project.start_period_us(), 90_000_000);
+    let spec = convert(FILE).unwrap();
+    let warnings = Vec::from_iter(project.warnings.iter().map(ToString::to_string));
+    let probes = Vec::from_iter(project.probes(&images(&project)).iter().map(|probe| format!("{probe:?}")));
+    insta::assert_yaml_snapshot!((warnings, probes, spec));
+}
+
+#[test]
+fn an_images_ports_are_probed_only_if_the_file_has_nothing_else() {
+    let probed = |yaml: &str| {
+        let project = Project::read("compose.yaml", yaml, &HOST).unwrap();
+        Vec::from_iter(project.probes(&images(&project)).into_iter().map(|probe| probe.ports))
+    };
+    assert_eq!(probed("services: {a: {image: a}, b: {image: a}}"), [[5432], [5432]]);
+    assert_eq!(probed("services: {a: {image: a, expose: [80]}, b: {image: a}}"), [[80]]);
+}
+
+#[test]
+fn mistakes_are_named_with_their_lines() {
+    for (keys, expected) in [
+        ("ports: ['80:http']", "not a port"),
+        ("ports: ['80-81:90-99']", "different lengths"),
+        ("expose: ['1-9999']", "exceed the limit"),
+        ("command: \"a 'b\"", "not closed"),
+        ("command: ${MISSING:?set it}", "MISSING is required: set it"),
+        ("command: ${A", "has no `}`"),
+        ("env_file: none.env", "cannot read none.env"),
+        ("depends_on: [b]", "not a service"),
+        ("depends_on: [a]", "cycle"),
+        ("network_mode: host", "not supported"),
+        ("extends: b", "docker compose config"),
+        ("healthcheck: {test: [curl]}", "CMD"),
+        ("mem_limit: lots", "not a size"),
+        ("volumes: ['a:/proc/a']", "the node itself needs"),
+        ("hostname: 'a b'", "hostname"),
+        ("networks: {n: {ipv4_address: 10.0.0.5}}", "subnet"),
+        ("secrets: [key]", "`file`"),
+        ("working_dir: data", "absolute path"),
+        ("ulimits: {nofile: {soft: 9, hard: 3}}", "soft limit"),
+        ("image: b", "duplicate"),
+        ("cap_drop: [NET_ADMN]", "a capability"),
+        ("security_opt: ['seccomp:profile.json']", "not supported"),
+        ("security_opt: ['apparmor=strict']", "not supported"),
+        ("volumes: [{type: volume, source: ../a, target: /a}]", "valid volume name"),
+    ] {
+        let yaml = format!("services:\n  a:\n    image: a\n    {keys}\n");
+        assert!(is_compose_file(&yaml), "{keys}");
+        let error = convert(&yaml).unwrap_err();
+        assert!(error.starts_with("compose.yaml:4") && error.contains(expected), "{keys}: {error}");
+    }
+    let no_file = "services: {a: {image: a, secrets: [key]}}\nsecrets: {key: {file: ./none}}";
+    assert!(convert(no_file).unwrap_err().contains("./none does not exist"));
+    let one_port = "services: {a: {image: a, ports: ['80:1']}, b: {image: b, ports: ['80:2']}}";
+    assert!(convert(one_port).unwrap_err().contains("services.b.ports: a also publishes port 80"));
+    let unchecked = "services: {a: {image: a}, b: {image: b, depends_on: {a: {condition: service_healthy}}}}";
+    assert!(convert(unchecked).unwrap_err().contains("a has no health check"));
+    assert!(
+        convert("services: {a_b: {image: a}, a-b: {image: b}}").unwrap_err().contains("both become node a-b")
+    );
+}
+
+#[test]
+fn privileges_follow_dockers_rules() {
+    for (keys, expected) in [
+        ("", "--capabilities=a80425fb --seccomp"),
+        ("cap_drop: [ALL]", "--capabilities=0 --seccomp"),
+        ("cap_drop: [all], cap_add: [CAP_CHOWN, kill]", "--capabilities=21 --seccomp"),
+        ("cap_drop: [CHOWN], cap_add: [NET_ADMIN]", "--capabilities=a80435fa --seccomp"),
+        ("cap_drop: [CHOWN], cap_add: [ALL]", "--capabilities=fffffffffffffffe --seccomp"),
+        ("privileged: true, cap_drop: [ALL]", "--capabilities=ffffffffffffffff"),
+        (
+            "security_opt: [no-new-privileges, 'seccomp:unconfined']",
+            "--capabilities=a80425fb --no-new-privileges",
+        ),
+    ] {
+        let spec = convert(&format!("services: {{a: {{image: a, {keys}}}}}")).unwrap();
+        let command = spec.roles.values().next().unwrap().services[0].command.join(" ");
+        assert_eq!(command, format!("/proc/1/exe as db / {expected} -- entry default"), "{keys}");
+    }
+}
+
+#[test]
+fn only_a_removed_service_or_replica_may_lose_its_node() {
+    let yaml =
+        "services: {one: {image: a}, two: {image: a, scale: 2}, debug_db: {image: a, profiles: [debug]}}";
+    let project = Project::read("compose.yaml", yaml, &HOST).unwrap();
+    let has_reason = |(node, role): (&str, &str)| {
+        project.reason_for_missing(&node.parse().unwrap(), &role.parse().unwrap()).is_some()
+    };
+    assert_eq!([("debug-db", "debug-db"), ("one-1", "one"), ("two", "two")].map(has_reason), [true; 3]);
+    assert_eq!(
+        [("gone", "gone"), ("one", "one"), ("one-2", "one"), ("two-1", "two")].map(has_reason),
+        [false; 4]
+    );
+}
+
+#[test]
+fn only_up_writes_to_the_files_of_the_host() {
+    let yaml = "services: {a: {image: a, volumes: ['own:/a', 'named:/b', 'outside:/c', './db.conf:/d', './new:/e', /f]}}\n\
+                volumes: {named: {name: other}, outside: {external: true}}";
+    let mounts = |purpose| {
+        let spec = convert_for(purpose, yaml).unwrap();
+        Vec::from_iter(
+            spec.mounts.iter().map(|it| format!("{} {} {:?}", it.source, it.read_only, spec.sharing_of(it))),
+        )
+    };
+    let of_up = [
+        "/volumes/my-app_own false Some(Named)",
+        "/volumes/other false Some(Named)",
+        "/volumes/outside false Some(External)",
+        "./db.conf false Some(Bind)",
+        "./new false Some(Bind)",
+    ];
+    assert_eq!(mounts(Purpose::Up), of_up);
+    assert_eq!(mounts(Purpose::Test), ["/volumes/outside/data true None", "./db.conf true None"]);
+
+    let project = Project::read("compose.yaml", yaml, &HOST).unwrap();
+    let names = ["my-app_own", "other", "outside", "my-app_outside", "my-app_named"];
+    assert_eq!(names.map(|name| project.mounts_volume(name)), [true, true, true, false, false]);
+    assert_eq!(names.map(|name| project.has_external_volume(name)), [false, false, true, true, false]);
+
+    let elsewhere = "services: {a: {image: a, volumes: ['v:/a']}}\nvolumes: {v: {driver_opts: {type: nfs}}}";
+    assert!(convert(elsewhere).unwrap_err().contains("volumes.v.driver_opts"));
+    convert_for(Purpose::Test, elsewhere).unwrap();
+}
+
+#[test]
+fn up_creates_no_directory_that_the_file_forbids() {
+    let yaml = |source: &str, creates: bool| {
+        let mount =
+            format!("{{type: bind, source: {source}, target: /a, bind: {{create_host_path: {creates}}}}}");
+        format!("services: {{a: {{image: a, volumes: [{mount}]}}}}")
+    };
+    assert!(convert(&yaml("./new", false)).unwrap_err().contains("./new does not exist"));
+    convert(&yaml("./new", true)).unwrap();
+    convert(&yaml("./db.conf", false)).unwrap();
+    convert_for(Purpose::Test, &yaml("./new", false)).unwrap();
+}
+
+#[test]
+fn variables_are_replaced_as_the_specification_says() {
+    for (text, expected) in [
+        ("$SET-${SET}$NONE.", "1-1."),
+        ("$$SET $1 $ $(a)", "$SET $1 $ $(a)"),
+        ("${EMPTY:-a}${EMPTY-b}${NONE-c}", "ac"),
+        ("${EMPTY:+a}${EMPTY+b}${NONE+c}", "b"),
+        ("${NONE:-${ALSO:-{a}}}!", "{a}!"),
+    ] {
+        assert_eq!(interpolation::interpolate(text, &HOST).unwrap(), expected, "{text}");
+    }
+}
+
+#[test]
+fn env_files_have_quotes_comments_and_references() {
+    let text = "# a\r\nexport A = a b # c\r\nB='$A\nb' # c\nC=\"$A\\n\\$\\\"\"\nD=#\nE=\nSET\nNONE\n";
+    let expected = [("A", "a b"), ("B", "$A\nb"), ("C", "a b\n$\""), ("D", "#"), ("E", ""), ("SET", "1")];
+    let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    assert_eq!(dotenv::parse(text, &HOST).unwrap(), expected.into());
+    assert_eq!(dotenv::parse("A=1\n\nB='secret", &HOST).unwrap_err(), "line 3: the quote is not closed");
+}
+
+proptest! {
+    #[test]
+    fn quoted_words_are_split_back(words in prop::collection::vec("[a-z \"$;#\\\\]{0,6}", 0..5)) {
+        let line = Vec::from_iter(words.iter().map(|word| format!("'{word}'"))).join(" ");
+        prop_assert_eq!(values::split_words(&line).unwrap().words, words);
+    }
+
+    #[test]
+    fn escaped_text_survives_and_no_text_panics(text in "[${}:+?é'\"=\nA1 -]{0,20}") {
+        prop_assert_eq!(&interpolation::interpolate(&text.replace('$', "$$"), &HOST).unwrap(), &text);
+        let _ = (interpolation::interpolate(&text, &HOST), dotenv::parse(&text, &HOST), values::duration_us(&text));
+    }
+}
+
+#[test]
+fn a_misspelt_read_only_mount_is_refused() {
+    let with = |mount: &str| convert(&format!("services: {{db: {{image: db, volumes: [{mount}]}}}}"));
+    assert!(with("'./db.conf:/a:ro,cached'").is_ok());
+    assert!(with("'./db.conf:/a:readonly'").unwrap_err().contains("use `ro`"));
+    assert!(
+        with("{type: bind, source: ./db.conf, target: /a, readonly: true}")
+            .unwrap_err()
+            .contains("`read_only`")
+    );
+}
