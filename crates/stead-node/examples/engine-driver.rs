@@ -7,13 +7,13 @@
 use serde_json::{Value, json};
 use std::sync::Arc;
 use stead_core::NodeName;
-use stead_node::{
-    engine,
+use stead_init::{
     engine::Engine,
     handle::Handle,
-    init::services::Supervisor,
+    services::Supervisor,
     sys::{cgroups::Tree, reaper::Reaper},
 };
+use stead_node::engines;
 use stead_os::chain;
 use stead_spec::{
     NodeSpec,
@@ -41,7 +41,7 @@ async fn main() -> Result<(), Failure> {
         Reaper::start(false)?,
     );
     let spec: EngineSpec = serde_json::from_str(&spec)?;
-    let engine = engine::create(spec, &node, &handle).ok_or("the spec does not select an engine")?;
+    let engine = engines::create(spec, &node, &handle).ok_or("the spec does not select an engine")?;
     Arc::clone(&engine).prepare().await;
     let services = Supervisor::start(Vec::new(), &handle, &Tree::default());
     let running = tokio::spawn(Arc::clone(&engine).run(services));

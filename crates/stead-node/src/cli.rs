@@ -1,16 +1,7 @@
 //! The command line of `stead-node`. The binary target belongs to the `stead` package, so that `cargo install` installs
 //! both programs.
 
-use crate::{
-    handle::print_console,
-    init::{
-        boot::first_stage,
-        slots::{SlotError, Slots},
-        state::{BootState, Mode},
-    },
-    run,
-    subcommands::{program, shims},
-};
+use crate::{run, subcommands::program};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -18,6 +9,13 @@ use std::{
     thread,
     time::Duration,
 };
+use stead_init::{
+    boot::first_stage,
+    handle::print_console,
+    slots::{SlotError, Slots},
+    state::{BootState, Mode},
+};
+use stead_node_kube::shims;
 use stead_spec::{
     NodeSpec,
     metal::SlotStatus,

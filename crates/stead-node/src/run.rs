@@ -1,27 +1,6 @@
 //! The second boot stage: starts the network, agent, disks, services and engine, and later shuts them down in order.
 
-use crate::{
-    api, engine,
-    engine::Engine,
-    handle::{Handle, Stop, print_console},
-    init::{
-        boot::BootError,
-        boot_clock, clock, container, data_disk, disks, identity, instance_sysctls, lxcfs, memory_logs,
-        modules,
-        modules::Module,
-        netboot,
-        network::{dhcp, files, netlink::Netlink},
-        ntp, power, rescue, services,
-        services::Supervisor,
-        slots,
-        state::{BootState, Mode, Upper},
-        vsock, watchdog,
-    },
-    sys::{
-        blocking::blocking, cgroups, cgroups::Tree, command::base_command, mounts, mounts::mount_filesystem,
-        reaper::Reaper, sysctl,
-    },
-};
+use crate::{api, engines};
 use rustix::{
     mount::mount_bind,
     thread::{CapabilitySet, remove_capability_from_bounding_set},
@@ -36,6 +15,29 @@ use std::{
 };
 use stead_agent::vsock::{Service, UNAVAILABLE};
 use stead_core::{EngineFacts, EngineKind};
+use stead_init::{
+    boot::BootError,
+    boot_clock, clock, container, data_disk, disks,
+    engine::Engine,
+    handle::{Handle, Stop, print_console},
+    identity, instance_sysctls, lxcfs, memory_logs,
+    modules::{self, Module},
+    netboot,
+    network::{dhcp, files, netlink::Netlink},
+    ntp, power, rescue,
+    services::{self, Supervisor},
+    slots,
+    state::{BootState, Mode, Upper},
+    sys::{
+        blocking::blocking,
+        cgroups::{self, Tree},
+        command::base_command,
+        mounts::{self, mount_filesystem},
+        reaper::Reaper,
+        sysctl,
+    },
+    vsock, watchdog,
+};
 use stead_os::{PathError, mountinfo};
 use stead_spec::{
     NodeSpec,
@@ -153,11 +155,11 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     let in_rescue = state.rescue.is_some();
     let (system, failed) = match system_spec(&spec) {
         Ok(system) => (system, None),
-        Err(e) => (spec.system.clone(), Some(crate::chain(&e))),
+        Err(e) => (spec.system.clone(), Some(stead_os::chain(&e))),
     };
     let (tree, error) = Tree::prepare(&mounts::current());
     if let Some(e) = error {
-        handle.warn(crate::chain(&e));
+        handle.warn(stead_os::chain(&e));
     }
     set_hostname(&spec, &system, handle);
     if in_namespace {
@@ -180,19 +182,19 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     let leases = set_up_network(&spec, state, handle).await;
     for (key, value) in &system.sysctl {
         match sysctl::set(key, &value.0, in_namespace) {
-            Err(e) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(crate::chain(&e)),
+            Err(e) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(stead_os::chain(&e)),
             // A sysctl from the image may not apply to every kind of machine, so it is not reported as an unmet
             // setting.
-            Err(e) => handle.warn(crate::chain(&e)),
+            Err(e) => handle.warn(stead_os::chain(&e)),
             Ok(()) => {}
         }
     }
-    let standalone = engine::standalone_task(system.engine).filter(|_| spec.engine.is_none());
+    let standalone = engines::standalone_task(system.engine).filter(|_| spec.engine.is_none());
     let kind = spec.engine.as_ref().map(|e| e.kind).or(standalone.map(|_| system.engine));
     let facts = kind.and_then(EngineKind::facts);
     let in_rescue = in_rescue || failed.is_some();
     let engine =
-        spec.engine.clone().filter(|_| !in_rescue).and_then(|e| engine::create(e, &spec.name, handle));
+        spec.engine.clone().filter(|_| !in_rescue).and_then(|e| engines::create(e, &spec.name, handle));
     // A namespace node sees the kernel arguments of its host.
     let listen =
         |service| (!in_namespace && vsock::is_requested(service)).then(|| vsock::Listener::bind(service));
@@ -240,8 +242,8 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         // The engine's directory must be mounted before this call.
         Arc::clone(engine).prepare().await;
     }
-    if let Err(e) = crate::init::host_mounts::set_up(handle, in_namespace).await {
-        return Booted { failed: Some(crate::chain(&e)), ..Booted::default() };
+    if let Err(e) = stead_init::host_mounts::set_up(handle, in_namespace).await {
+        return Booted { failed: Some(stead_os::chain(&e)), ..Booted::default() };
     }
     if has_logs_in_memory(&spec) {
         let settings = spec.container.clone();
@@ -250,7 +252,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
             memory_logs::mount().map_err(PathError::new("mount", Path::new(LOG_DIR)))
         };
         if let Err(e) = blocking(set_up).await {
-            return Booted { failed: Some(crate::chain(&e)), ..Booted::default() };
+            return Booted { failed: Some(stead_os::chain(&e)), ..Booted::default() };
         }
     }
     warn_of_lost_state(state, &outcomes, handle);
@@ -323,19 +325,19 @@ async fn set_up_network(spec: &NodeSpec, state: &BootState, handle: &Handle) -> 
     let netlink = match Netlink::open() {
         Ok(netlink) => netlink,
         Err(e) => {
-            handle.warn(format!("network: {}", crate::chain(&e)));
+            handle.warn(format!("network: {}", stead_os::chain(&e)));
             return Vec::new();
         }
     };
     if let Err(e) = netlink.change_macs(&state.macs).await {
-        handle.warn(format!("network: {}", crate::chain(&e)));
+        handle.warn(format!("network: {}", stead_os::chain(&e)));
     }
     for reason in netlink.set_up(&spec.network).await {
         handle.warn(format!("network: {reason}"));
     }
     for neighbour in &state.neighbours {
         if let Err(e) = netlink.add_neighbour(neighbour).await {
-            handle.warn(format!("network: {}", crate::chain(&e)));
+            handle.warn(format!("network: {}", stead_os::chain(&e)));
         }
     }
     handle.event(EventKind::Network, "network up");
@@ -407,7 +409,7 @@ fn serve_agent(
             io::Result::Ok(())
         };
         if let Err(e) = served.await {
-            handle.warn(format!("agent: {}", crate::chain(&e)));
+            handle.warn(format!("agent: {}", stead_os::chain(&e)));
         }
     });
     listening
@@ -426,7 +428,7 @@ async fn keep_certificate(state: &BootState, rules: &[DiskRule], outcomes: &[Dis
     let dir = mounted.or(matches!(state.upper, Some(Upper::Disk(_))).then_some(ROOT_STATE_DIR));
     let file = dir.map(|dir| Path::new(dir).join(CERTIFICATE_FILE));
     if let Err(e) = handle.certificate().keep_in(file, &handle.spec().name, agent.into()).await {
-        handle.warn(format!("cannot store the renewed certificate: {}", crate::chain(&e)));
+        handle.warn(format!("cannot store the renewed certificate: {}", stead_os::chain(&e)));
     }
 }
 
@@ -514,7 +516,7 @@ async fn shut_down(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. 
             let ends =
                 tokio::time::timeout(ENGINE_SHUTDOWN_TIMEOUT.min(deadline / 4), engine.before_shutdown());
             if let Ok(Err(e)) = ends.await {
-                handle.warn(crate::chain(&e));
+                handle.warn(stead_os::chain(&e));
             }
         }
         supervisor.stop(until).await;

@@ -11,7 +11,7 @@ use stead_machine::backend::ALL;
 
 /// The files that may name an engine, relative to crates/.
 const ENGINES: [&str; 3] =
-    ["stead-incus/src/dialect.rs", "stead-model/src/engines/engine.rs", "stead-node/src/engine/mod.rs"];
+    ["stead-incus/src/dialect.rs", "stead-core/src/engine.rs", "stead-node/src/engines.rs"];
 /// The directory whose files may name a backend, relative to crates/.
 const BACKENDS: &str = "stead-machine/src/backend/";
 
@@ -104,10 +104,10 @@ fn nothing_else_matches_on_a_backend() {
 #[test]
 fn nothing_else_matches_on_an_engine() {
     let found = naming(&EngineFacts::all().map(|f| format!("EngineKind::{:?}", f.kind)).collect::<Vec<_>>());
-    // Files in stead-node/src/engine/ are exempt, because that directory holds the engine implementations.
+    // The engines' own crates are exempt.
     let elsewhere: Vec<_> = found
         .iter()
-        .filter(|path| !ENGINES.contains(&path.as_str()) && !path.starts_with("stead-node/src/engine/"))
+        .filter(|path| !ENGINES.contains(&path.as_str()) && !path.starts_with("stead-node-"))
         .collect();
     assert!(elsewhere.is_empty(), "{elsewhere:?} name an engine");
     let page = fs::read_to_string(top().join("docs/contributing/extending.md"))
@@ -127,9 +127,9 @@ const CONNECT_TO_ADDRESSES: [&str; 11] = [
     "stead-cluster/src/access/node_dialer.rs",
     "stead-fleet/src/liveness.rs",
     "stead-http/src/dial.rs",
+    "stead-init/src/",
     "stead-network/src/",
-    "stead-node/src/engine/kubernetes/",
-    "stead-node/src/init/",
+    "stead-node-kube/src/",
     "stead-node/src/subcommands/connect.rs",
     "stead-pod/src/lan/",
     "stead-scenario/src/run/command.rs",

@@ -11,10 +11,6 @@ use super::{
     process,
     process::{Channel, Started},
 };
-use crate::sys::{
-    async_fd,
-    reaper::{Exit, Reaper},
-};
 use bytes::{Bytes, BytesMut};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -23,6 +19,10 @@ use std::{future::pending, io, os::fd::AsFd, time::Duration};
 use stead_agent::{
     exec::{read_frame, write_frame},
     frame::Frame,
+};
+use stead_init::sys::{
+    async_fd,
+    reaper::{Exit, Reaper},
 };
 use stead_spec::agent::ExecExit;
 use tokio::{
@@ -108,7 +108,8 @@ where
         Ok(Ok(Some(Frame::Request(request)))) => request,
         Ok(Ok(Some(_))) => return reject(writer, "the first frame is not a request").await,
         Ok(Err(e)) if e.kind() == io::ErrorKind::InvalidData => {
-            return reject(writer, &format!("the first frame is not a request: {}", crate::chain(&e))).await;
+            return reject(writer, &format!("the first frame is not a request: {}", stead_os::chain(&e)))
+                .await;
         }
         _ => return false,
     };

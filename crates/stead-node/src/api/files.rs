@@ -115,7 +115,7 @@ pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -
             | unpack::UnpackError::Skipped { .. } => StatusCode::BAD_REQUEST,
             unpack::UnpackError::Write { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        return Err(ApiError::new(status, crate::chain(&error)));
+        return Err(ApiError::new(status, stead_os::chain(&error)));
     }
     Ok(response::empty(StatusCode::NO_CONTENT))
 }

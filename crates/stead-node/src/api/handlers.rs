@@ -6,12 +6,7 @@ use super::{
     response::{ApiError, ApiResult, Body},
     route::{Route, RouteError, route},
 };
-use crate::{
-    engine::{Engine, EngineError},
-    faults::Faults,
-    handle::{Handle, Stop},
-    init::{clock, entropy, network::routes},
-};
+use crate::faults::Faults;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::{
     Request, Response, StatusCode,
@@ -20,6 +15,13 @@ use hyper::{
 };
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use stead_init::{
+    clock,
+    engine::{Engine, EngineError},
+    entropy,
+    handle::{Handle, Stop},
+    network::routes,
+};
 use stead_spec::agent::{
     AccessRequest, EventKind, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodePhase, NodeStatus, PROTOCOL,
     PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, RenewalRequest, ResetRequest,
@@ -208,7 +210,7 @@ impl Api {
         if matches!(status.phase, NodePhase::Running | NodePhase::Degraded) {
             match routes::missing(&self.handle).await {
                 Ok(missing) => status.network_drift = missing,
-                Err(e) => status.unmet.push(format!("cannot check the network: {}", crate::chain(&e))),
+                Err(e) => status.unmet.push(format!("cannot check the network: {}", stead_os::chain(&e))),
             }
         }
         status
@@ -218,11 +220,11 @@ impl Api {
         let certificate = self.handle.certificate();
         certificate
             .renew(&self.handle.spec().name, certificate_pem, key_pem)
-            .map_err(|e| ApiError::new(StatusCode::BAD_REQUEST, crate::chain(&e)))?;
+            .map_err(|e| ApiError::new(StatusCode::BAD_REQUEST, stead_os::chain(&e)))?;
         self.handle.event(EventKind::Agent, "certificate renewed");
         // The status shows that a reboot would return to the old certificate.
         if let Err(e) = certificate.store().await {
-            self.handle.warn(format!("cannot store the renewed certificate: {}", crate::chain(&e)));
+            self.handle.warn(format!("cannot store the renewed certificate: {}", stead_os::chain(&e)));
         }
         Ok(response::empty(StatusCode::NO_CONTENT))
     }
@@ -360,11 +362,11 @@ async fn run_to_completion<T: Send + 'static>(
 }
 
 fn internal_error(error: impl std::error::Error + 'static) -> ApiError {
-    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, crate::chain(&error))
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, stead_os::chain(&error))
 }
 
 fn engine_error(error: EngineError) -> ApiError {
-    ApiError::new(StatusCode::BAD_GATEWAY, crate::chain(&error))
+    ApiError::new(StatusCode::BAD_GATEWAY, stead_os::chain(&error))
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

@@ -17,10 +17,11 @@ mod tests;
 
 pub use route::{Route, RouteError, route};
 
-use crate::{
+use stead_init::{
+    clock,
     engine::Engine,
     handle::{HaltDelay, Handle},
-    init::{clock, vsock},
+    vsock,
 };
 
 use std::{

@@ -1,10 +1,5 @@
 //! Starts a command in a new session, attached to pipes or a pseudo-terminal, and performs its I/O.
 
-use crate::init::services::assertions::protect_assertions;
-use crate::sys::{
-    async_fd::register,
-    reaper::{Exit, Reaper},
-};
 use bytes::Bytes;
 use rustix::{
     fs::{Access, OFlags, access, fcntl_getfl, fcntl_setfl},
@@ -23,6 +18,11 @@ use std::{
     process::{Child, Command, Stdio},
     sync::{Mutex, PoisonError},
     time::Duration,
+};
+use stead_init::services::assertions::protect_assertions;
+use stead_init::sys::{
+    async_fd::register,
+    reaper::{Exit, Reaper},
 };
 use stead_spec::{
     agent::{ExecExit, ExecRequest, TerminalSize},

@@ -6,19 +6,17 @@ mod processes;
 mod reactions;
 mod storage;
 
-use crate::{
-    handle::{Handle, Interruption},
-    init::{
-        clock,
-        disks::fill,
-        network::netlink::{Netlink, NetworkError},
-    },
-    sys::blocking::blocking,
-};
 use pod_traffic::{PodTraffic, Separations, TrafficError};
 use rustix::process::Signal;
 use std::{collections::BTreeMap, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 use stead_core::MacAddress;
+use stead_init::{
+    clock,
+    disks::fill,
+    handle::{Handle, Interruption},
+    network::netlink::{Netlink, NetworkError},
+    sys::blocking::blocking,
+};
 use stead_spec::{
     agent::{EventKind, FaultOutcome, FaultRequest},
     faults::{Offset, Process, Reaction, Sign},

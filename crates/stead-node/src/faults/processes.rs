@@ -1,13 +1,13 @@
 //! Finds and signals the processes of a service, pod or instance. It reads only local files, so it also works while the
 //! engine has no quorum.
 
-use crate::{
-    handle::Handle,
-    sys::{blocking::blocking, cgroups},
-};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{collections::BTreeSet, fs, path::Path};
 use stead_core::EngineFacts;
+use stead_init::{
+    handle::Handle,
+    sys::{blocking::blocking, cgroups},
+};
 use stead_os::cgroup::{processes_below, subtree};
 use stead_spec::faults::Process;
 

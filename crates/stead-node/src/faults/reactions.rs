@@ -1,12 +1,12 @@
 //! What a node does at the moment that a fault has waited for.
 
 use super::storage::{Storage, fail_one_write};
-use crate::{
+use rustix::process::{Pid, Signal, kill_process};
+use std::sync::Arc;
+use stead_init::{
     handle::{Handle, Interruption},
     traps::{Answer, FileCall, Reactor},
 };
-use rustix::process::{Pid, Signal, kill_process};
-use std::sync::Arc;
 use stead_spec::faults::Reaction;
 
 /// With `keeps_dead`, a killed service is held.
@@ -33,7 +33,7 @@ pub(super) fn reactor(handle: Handle, service: String, reaction: Reaction, keeps
                         return Answer::Continue;
                     }
                     Ok(None) => {}
-                    Err(e) => handle.warn(format!("cannot fail a write: {}", crate::chain(&e))),
+                    Err(e) => handle.warn(format!("cannot fail a write: {}", stead_os::chain(&e))),
                 }
                 Answer::NotYet
             }

@@ -3,4 +3,3 @@
 pub mod connect;
 mod privileges;
 pub mod program;
-pub mod shims;

@@ -120,7 +120,7 @@ fn an_interrupted_format_is_repeated() {
     let disk = Disk::prepared(16, |f| {
         run(MKFS, &["-q", "-F", "-L", "mine", f.to_str().unwrap()]);
         write_at(f, 8192, &[0xa5; 100_000]);
-        write_at(f, (16 << 20) - 4096, &stead_node::init::disks::probe::mark("mine"));
+        write_at(f, (16 << 20) - 4096, &stead_init::disks::probe::mark("mine"));
     });
     let spec = format!(r#""system":{{"disks":[{}]}}"#, rule("data", "mine"));
     for word in ["formatted", "found"] {

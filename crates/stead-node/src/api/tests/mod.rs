@@ -8,10 +8,6 @@ mod protocol;
 mod trust;
 
 use super::Server;
-use crate::{
-    handle::{Handle, Stop},
-    sys::reaper::Reaper,
-};
 use std::{
     net::SocketAddr,
     path::PathBuf,
@@ -24,6 +20,10 @@ use stead_agent::{
     pki::{ClusterCa, OffsetDateTime},
 };
 use stead_core::{ClusterName, NodeName};
+use stead_init::{
+    handle::{Handle, Stop},
+    sys::reaper::Reaper,
+};
 use stead_spec::{
     NodeSpec,
     agent::{EventKind, NodePhase, ServiceState, ServiceStatus, StopRequest},

@@ -14,10 +14,11 @@ mod separation;
 pub(super) use separation::{Separations, masquerade_addresses};
 
 use super::{FaultError, Task};
-use crate::{chain, handle::Handle};
 use sandbox::Sandbox;
 use std::{collections::BTreeMap, io, net::IpAddr, sync::Arc, time::Duration};
+use stead_init::handle::Handle;
 use stead_os::CommandError;
+use stead_os::chain;
 use stead_spec::{
     agent::{EventKind, PodRule, TrafficEffect},
     faults::Process,

@@ -4,14 +4,7 @@ use super::{
     TrafficError,
     ruleset::{self, INTERFACE, NETWORK_TAP, POD_TAP},
 };
-use crate::{
-    faults::processes,
-    handle::Handle,
-    sys::{
-        blocking::blocking,
-        command::{output, run},
-    },
-};
+use crate::faults::processes;
 use rustix::{
     process::Pid,
     thread::{LinkNameSpaceType, move_into_link_name_space},
@@ -27,6 +20,13 @@ use std::{
     },
     thread,
     time::{Duration, Instant},
+};
+use stead_init::{
+    handle::Handle,
+    sys::{
+        blocking::blocking,
+        command::{output, run},
+    },
 };
 use stead_os::{Program, tap};
 use stead_spec::{

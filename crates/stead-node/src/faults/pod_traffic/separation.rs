@@ -4,8 +4,8 @@
 //! the addresses sees both, after destination NAT and before source NAT. It can be any node of the cluster.
 
 use super::sandbox::TIMEOUT;
-use crate::{handle::Handle, sys::command::run};
 use std::{collections::BTreeMap, net::IpAddr};
+use stead_init::{handle::Handle, sys::command::run};
 use stead_os::{CommandError, Program};
 use stead_spec::{
     NodeSpec,

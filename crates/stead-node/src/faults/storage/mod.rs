@@ -8,11 +8,11 @@ pub(super) use damage::damage;
 pub(super) use failed_write::{check_kernel, fail_one_write};
 pub(super) use write_back::write_back;
 
-use crate::{init::disks, sys::mounts};
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+use stead_init::{disks, sys::mounts};
 use stead_os::mountinfo::{self, Mount};
 use stead_spec::node::RootUpper;
 

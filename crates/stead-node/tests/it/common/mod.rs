@@ -104,7 +104,7 @@ impl Cgroups {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let name = format!("stead-node-test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let usable = |h: &Hierarchy| !h.has_v1("cpuset") && h.root.starts_with("/sys/fs/cgroup");
-        let roots = hierarchies(&stead_node::sys::mounts::current()).into_iter().filter(usable);
+        let roots = hierarchies(&stead_init::sys::mounts::current()).into_iter().filter(usable);
         let dirs: Vec<PathBuf> =
             roots.map(|h| h.root.join(&name)).filter(|f| fs::create_dir(f).is_ok()).collect();
         Self(dirs)
