@@ -70,35 +70,27 @@ fn too_large(limit: u64) -> io::Error {
     io::Error::new(io::ErrorKind::FileTooLarge, format!("the file is larger than the limit of {limit}"))
 }
 
-/// Decodes UTF-8, or UTF-16 as written by Windows PowerShell, and drops the byte order mark. Line endings are kept.
+/// Decodes UTF-8, or UTF-16 with a byte order mark as written by Windows PowerShell, and drops the mark. Line endings are
+/// kept.
 ///
 /// # Errors
-/// Fails with [`io::ErrorKind::InvalidData`] for any other encoding.
-pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
-    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-        let text: Option<String> = char::decode_utf16(units).map(Result::ok).collect();
-        text.filter(|_| bytes.len().is_multiple_of(2))
-            .ok_or_else(|| invalid("the file is not valid UTF-16 text".into()))
-    };
-    match &bytes[..] {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(invalid("the file is UTF-32 text; save it as UTF-8".into()));
+/// Fails with [`io::ErrorKind::InvalidData`] for any other encoding, and for a file with NUL characters.
+pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    match text.find(|c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER)) {
+        None => Ok(text.into_owned()),
+        Some(at) => {
+            let line = text[..at].split('\n').count();
+            Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("the file is not UTF-8 text (line {line})"),
+            ))
         }
-        [0xff, 0xfe, rest @ ..] => return utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => return utf16(rest, u16::from_be_bytes),
-        // Detect UTF-16 without a byte order mark, as in YAML 1.2, section 5.2.
-        [1..=0x7f, 0, 1..=0x7f, 0, ..] => return utf16(&bytes, u16::from_le_bytes),
-        [0, 1..=0x7f, 0, 1..=0x7f, ..] => return utf16(&bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, ..] => drop(bytes.drain(..3)),
-        _ => {}
     }
-    String::from_utf8(bytes).map_err(|e| {
-        let valid = &e.as_bytes()[..e.utf8_error().valid_up_to()];
-        let line = valid.split(|byte| *byte == b'\n').count();
-        invalid(format!("the file is not UTF-8 text (line {line})"))
-    })
+}
+
+pub fn has_byte_order_mark(bytes: &[u8]) -> bool {
+    encoding_rs::Encoding::for_bom(bytes).is_some()
 }
 
 /// Converts text to UTF-8 like [`decode`], for a file that another program reads. Any other content stays unchanged.
@@ -117,12 +109,13 @@ mod tests {
         let utf16 = |mark: &str, unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
             format!("{mark}{text}").encode_utf16().flat_map(unit).collect()
         };
-        for mark in ["", "\u{feff}"] {
-            let utf8 = format!("{mark}{text}").into_bytes();
-            for bytes in [utf8, utf16(mark, u16::to_le_bytes), utf16(mark, u16::to_be_bytes)] {
-                assert_eq!(decode(bytes).unwrap(), text);
-            }
+        let mark = "\u{feff}";
+        let utf8 = format!("{mark}{text}").into_bytes();
+        for bytes in [text.into(), utf8, utf16(mark, u16::to_le_bytes), utf16(mark, u16::to_be_bytes)] {
+            assert_eq!(decode(bytes).unwrap(), text);
         }
+        let unmarked = "a: b".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(decode(unmarked).unwrap_err().to_string(), "the file is not UTF-8 text (line 1)");
         assert_eq!(
             decode(b"a\n\xe9\n".to_vec()).unwrap_err().to_string(),
             "the file is not UTF-8 text (line 2)"

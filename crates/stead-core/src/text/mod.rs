@@ -5,7 +5,7 @@ mod display;
 mod parser_errors;
 
 use crate::KeyError;
-pub(crate) use any_case::variant;
+pub use any_case::variant;
 pub use display::{excerpt, one_line, printable};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -367,7 +367,6 @@ fn check_version(file: &str, version: u64) -> Result<(), SpecError> {
 
 fn parse_json<T: DeserializeOwned>(file: &str, text: &str, max_bytes: usize) -> Result<T, SpecError> {
     check_size(file, text, max_bytes)?;
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     serde_json::from_str(text).map_err(|e| {
         let full = e.to_string();
         let (message, place) = split_position(&full);

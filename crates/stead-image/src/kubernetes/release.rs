@@ -126,10 +126,10 @@ pub(super) fn checksum(
     fs::write(&file, "").at("create", &file)?;
     Download { canceller, curl: &download::from_mirror(url), url, limit: MAX_CHECKSUM_BYTES, note }
         .save(&file)?;
-    let text = fs::read(&file).at("read", &file)?;
+    let text = stead_files::input::read_text(&file, MAX_CHECKSUM_BYTES).at("read", &file)?;
     // A checksum file that is named after one file need not repeat that name.
     let listed = (!url.contains(&format!("/{name}."))).then_some(name);
-    find_digest(&String::from_utf8_lossy(&text), listed).ok_or_else(|| ImageError::Download {
+    find_digest(&text, listed).ok_or_else(|| ImageError::Download {
         url: url.to_owned(),
         detail: format!("the file does not contain a SHA-256 checksum for {name}"),
         problem: DownloadProblem::Rejected,
@@ -138,7 +138,7 @@ pub(super) fn checksum(
 
 /// Returns the digest of the file `listed`, or without a name the first digest.
 fn find_digest(checksums: &str, listed: Option<&str>) -> Option<Digest> {
-    let mut lines = checksums.trim_start_matches('\u{feff}').trim().lines();
+    let mut lines = checksums.trim().lines();
     let line = lines.find(|line| {
         listed.is_none_or(|name| line.trim_end().rsplit([' ', '*', '/']).next() == Some(name))
     })?;
@@ -155,7 +155,7 @@ mod tests {
         let list = format!("{a}  old-x.tgz\r\n{b}  ./x.tgz\r\n");
         assert_eq!(find_digest(&list, Some("x.tgz")).unwrap().hex(), b);
         assert_eq!(find_digest(&list, Some("y.tgz")), None);
-        assert_eq!(find_digest(&format!("\u{feff}{a}  -\n"), None).unwrap().hex(), a);
+        assert_eq!(find_digest(&format!("{a}  -\n"), None).unwrap().hex(), a);
         assert_eq!(find_digest("<html>", None), None);
     }
 }

@@ -22,9 +22,10 @@ fn first_line(script: &Path) -> io::Result<Vec<u8>> {
 
 /// Rejects a script that was saved in a Windows format.
 pub(crate) fn check(script: &Path) -> Result<()> {
-    let reason = match first_line(script).at("read", script)?[..] {
+    let line = first_line(script).at("read", script)?;
+    let reason = match line[..] {
         [b'#', b'!', .., b'\r'] => "the script has Windows (CRLF) line endings; convert it with dos2unix",
-        [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+        _ if stead_files::input::has_byte_order_mark(&line) => {
             "the script begins with a byte order mark; convert it with dos2unix"
         }
         _ => return Ok(()),

@@ -78,7 +78,7 @@ fn check_metadata(path: PathBuf) -> Result<PathBuf> {
         Err(e) => return invalid(MetadataProblem::Read(e)),
     };
     // The guest gets the file's bytes unchanged.
-    if matches!(text[..], [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+    if stead_files::input::has_byte_order_mark(&text) {
         return invalid(MetadataProblem::ByteOrderMark);
     }
     match serde_json::from_slice::<serde_json::Value>(&text) {

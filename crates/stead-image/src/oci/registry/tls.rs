@@ -113,7 +113,7 @@ pub fn read_ca(path: &Path) -> Result<String> {
 fn pem(path: &Path) -> Result<Vec<u8>> {
     let bytes = input::read(path, files::MAX_BYTES).map_err(|e| RegistryError::file(path, e))?;
     // Text between the sections may be in any encoding.
-    Ok(input::decode(bytes.clone()).map_or(bytes, String::into_bytes))
+    Ok(input::decode_if_text(bytes))
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
