@@ -1,6 +1,6 @@
 //! Summarizes a cluster's health, the load on its members, and what a rebalance would change.
 //!
-//! `stead fleet status` renders this summary as a table, a live view or an HTML page. This module does no I/O.
+//! `stead fleet status` renders this summary as a table or an HTML page. This module does no I/O.
 
 use crate::{
     health::{Health, Problem},

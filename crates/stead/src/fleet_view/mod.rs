@@ -1,7 +1,6 @@
-//! Renders a cluster overview as a table ([`text`]), an HTML page or a live terminal view.
+//! Renders a cluster overview as a table ([`text`]) or an HTML page.
 
 pub mod page;
-pub mod screen;
 
 use crate::output;
 use std::collections::BTreeMap;

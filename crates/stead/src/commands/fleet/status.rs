@@ -4,8 +4,9 @@ use super::{Target, plan::PlanArgs};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
-    fleet_view::{page, screen, text},
+    fleet_view::{page, text},
     output_file,
+    progress::interrupted,
 };
 use clap::{Args, ValueHint};
 use jiff::Timestamp;
@@ -22,8 +23,7 @@ use stead_placement::Policy;
 pub struct Status {
     #[command(flatten)]
     how: PlanArgs,
-    /// Show a live view that refreshes at this interval. Select a member with the arrow keys and quit with
-    /// `q`. The default interval is 5 seconds.
+    /// Redraw the table at this interval, until Ctrl-C. The default interval is 5 seconds.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5", conflicts_with_all = ["json", "html"],
           value_parser = clap::value_parser!(u64).range(1..))]
     watch: Option<u64>,
@@ -40,18 +40,18 @@ impl Run for Status {
     fn run(self, app: &App) -> Result<Exit> {
         let policy = self.how.policy(app)?;
         if let Some(pause_s) = self.watch {
-            if !(app.context.terminals.stdin && app.context.terminals.stdout) {
+            if !app.context.terminals.stdout {
                 return Err(Error::bad_input_hint(
                     "--watch needs a terminal",
                     "without a terminal, use `stead fleet health --watch`",
                 ));
             }
-            let refresh = async || load_overview(app, &self.how, &policy, &|_| {}).await;
-            return app.block_on_detached(screen::watch(
-                refresh,
-                Duration::from_secs(pause_s),
-                app.output.hints().clone(),
-            ));
+            return app.block_on_detached(async {
+                tokio::select! {
+                    failure = redraw(app, &self.how, &policy, Duration::from_secs(pause_s)) => failure,
+                    _ = interrupted() => Ok(Exit::SUCCESS),
+                }
+            });
         }
         let overview =
             app.block_on(load_overview(app, &self.how, &policy, &|message| app.output.print_err(message)))?;
@@ -65,6 +65,21 @@ impl Run for Status {
             None => app.output.print(text(&overview))?,
         }
         Ok(Exit(overview.health.level.exit_code()))
+    }
+}
+
+/// Shows the table, or the error of reading it, again after each `pause`. Returns only if the output fails.
+async fn redraw(app: &App, how: &PlanArgs, policy: &Policy, pause: Duration) -> Result<Exit> {
+    const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+    loop {
+        let body = match load_overview(app, how, policy, &|_| {}).await {
+            Ok(overview) => text(&overview),
+            Err(error) => format!("error: {}", stead_core::text::one_line(error.message())),
+        };
+        let time = Timestamp::now().strftime("%T UTC");
+        app.output.print_raw(CLEAR_SCREEN)?;
+        app.output.print(format!("{} at {time}\n\n{body}", name(&how.target)))?;
+        tokio::time::sleep(pause).await;
     }
 }
 
