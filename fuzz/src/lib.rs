@@ -5,7 +5,7 @@ mod protocols;
 mod scenarios;
 mod stored;
 
-pub use protocols::{cri_messages, dhcp_replies, dns_queries, pod_handshake, vnc_messages};
+pub use protocols::{dhcp_replies, dns_queries, pod_handshake, vnc_messages};
 pub use scenarios::{compose_file, scenario_file, scenario_history};
 pub use stored::{kernel_image, saved_cluster, snapshot_files};
 
@@ -88,7 +88,6 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("cluster_file", cluster_file),
     ("compose_file", compose_file),
     ("compressed", compressed),
-    ("cri_messages", cri_messages),
     ("dhcp_messages", dhcp_messages),
     ("dhcp_replies", dhcp_replies),
     ("disk_tables", disk_tables),

@@ -4,8 +4,8 @@ use std::{
     pin::pin,
     task::{Context, Poll, Waker},
 };
+use stead_init::network::dhcp::message::{Lease, Request, decode_reply};
 use stead_machine::parsers::DnsAlias;
-use stead_node::parsers::{CriMessage, Lease, Request, decode_reply};
 use stead_one::console::parsers::{ClientMessage, PixelFormat, parse_message};
 use stead_pod::lan::parsers::Hello;
 
@@ -27,20 +27,6 @@ pub fn dhcp_replies(data: &[u8]) {
 pub fn dns_queries(data: &[u8]) {
     if let Some(alias) = DnsAlias::of(data, "dev") {
         assert_eq!(alias.response(&alias.query()).as_deref(), Some(data));
-    }
-}
-
-/// The values of a field in a container runtime's response must be shorter than the message, at every depth.
-pub fn cri_messages(data: &[u8]) {
-    let mut pending = vec![(CriMessage(data), 0)];
-    while let Some((message, depth)) = pending.pop() {
-        for number in 1..=8 {
-            let values: Vec<_> = message.repeated(number).collect();
-            assert!(values.iter().map(|value| value.0.len() + 1).sum::<usize>() <= message.0.len());
-            assert!(message.map(number).len() <= values.len());
-            assert!(message.integer(number) == 0 || !values.is_empty());
-            pending.extend(values.into_iter().filter(|_| depth < 4).map(|value| (value, depth + 1)));
-        }
     }
 }
 

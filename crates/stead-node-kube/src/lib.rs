@@ -27,8 +27,6 @@ mod runtime;
 mod setup;
 pub mod shims;
 
-pub use runtime::cri::protobuf::Message as CriMessage;
-
 use api::{client::ApiClient, drain};
 use config::{
     components::{self, Context},

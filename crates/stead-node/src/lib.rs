@@ -13,9 +13,3 @@ pub mod engines;
 mod faults;
 pub mod run;
 mod subcommands;
-
-/// The parsers of DHCP replies and CRI messages, exported for fuzzing.
-pub mod parsers {
-    pub use stead_init::network::dhcp::message::{Lease, Request, decode_reply};
-    pub use stead_node_kube::CriMessage;
-}

@@ -1,85 +1,109 @@
-//! Unary gRPC calls over a Unix socket, with one HTTP/2 connection (RFC 9113) for each call.
+//! Unary gRPC calls over a Unix socket, with one HTTP/2 connection for each call.
 //!
-//! The node makes five kinds of call, so a gRPC library would be far larger than its use.
-//! Response headers are not decoded: a call has succeeded if the server sent a message.
+//! <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md> defines the headers and the prefix of a message.
 
+use bytes::Bytes;
+use http::{HeaderMap, Request};
+use percent_encoding::percent_decode;
+use prost::Message;
 use std::io;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::UnixStream,
-};
+use tokio::net::UnixStream;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-// Frame types and flags, from section 6.
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const PING: u8 = 6;
-const GOAWAY: u8 = 7;
-const WINDOW_UPDATE: u8 = 8;
-const END_STREAM: u8 = 1;
-const ACK: u8 = 1;
-const END_HEADERS: u8 = 4;
-const SETTINGS_INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
-/// The frame size that every peer must accept, in bytes.
-const MAX_FRAME: usize = 1 << 14;
 /// The flow control window, in bytes. It is never replenished, so it also limits the response.
 const WINDOW: u32 = 64 << 20;
 /// A message starts with a compression flag and its length.
-const MESSAGE_PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
-/// Returns everything that the client sends for a call. `path` must be shorter than 127 bytes.
-fn request(path: &str, message: &[u8]) -> Vec<u8> {
-    let headers = [
-        (":method", "POST"),
-        (":scheme", "http"),
-        (":path", path),
-        (":authority", "localhost"),
-        ("content-type", "application/grpc"),
-        ("te", "trailers"),
-    ];
-    // Literal fields without indexing; see RFC 7541, section 6.2.2.
-    let literal = |(name, value): (&str, &str)| {
-        [&[0, name.len() as u8][..], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+/// Calls the method at `path`. The caller sets the timeout.
+pub async fn call<R: Message + Default>(socket: &str, path: &str, request: &impl Message) -> io::Result<R> {
+    let stream = UnixStream::connect(socket).await?;
+    let mut builder = h2::client::Builder::new();
+    builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW);
+    let (client, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+    let message = request.encode_to_vec();
+    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let head = Request::post(format!("http://localhost{path}"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(())
+        .map_err(io::Error::other)?;
+    let mut exchange = std::pin::pin!(exchange(client, head, body.into()));
+    let response = tokio::select! {
+        response = &mut exchange => response,
+        // The stream still has what was received, or the connection's error.
+        _ = connection => exchange.await,
     };
-    let window = WINDOW.to_be_bytes();
-    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
-    let mut parts = vec![
-        PREFACE.to_vec(),
-        frame(SETTINGS, 0, 0, &[&SETTINGS_INITIAL_WINDOW_SIZE[..], &window].concat()),
-        frame(WINDOW_UPDATE, 0, 0, &window),
-        frame(HEADERS, END_HEADERS, 1, &headers.map(literal).concat()),
-    ];
-    parts.extend(body.chunks(MAX_FRAME).map(|chunk| frame(DATA, 0, 1, chunk)));
-    parts.push(frame(DATA, END_STREAM, 1, &[]));
-    parts.concat()
+    let (body, trailers) = response.map_err(io::Error::other)?;
+    check_status(&trailers)?;
+    let message = body.get(PREFIX_BYTES..).ok_or_else(|| io::Error::other("the response has no message"))?;
+    R::decode(message).map_err(io::Error::other)
 }
 
-/// Calls the method at `path`, and returns the response message. The caller sets the timeout.
-pub async fn call(socket: &str, path: &str, message: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(&request(path, message)).await?;
+/// Returns the body and the trailers of the response.
+async fn exchange(
+    client: h2::client::SendRequest<Bytes>,
+    head: Request<()>,
+    body: Bytes,
+) -> Result<(Vec<u8>, HeaderMap), h2::Error> {
+    let (response, mut sender) = client.ready().await?.send_request(head, false)?;
+    sender.send_data(body, true)?;
+    let (head, mut stream) = response.await?.into_parts();
     let mut body = Vec::new();
-    loop {
-        let mut header = [0; 9];
-        stream.read_exact(&mut header).await?;
-        let [high, middle, low, kind, flags, ..] = header;
-        let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
-        stream.read_exact(&mut payload).await?;
-        match kind {
-            SETTINGS if flags & ACK == 0 => stream.write_all(&frame(SETTINGS, ACK, 0, &[])).await?,
-            PING if flags & ACK == 0 => stream.write_all(&frame(PING, ACK, 0, &payload)).await?,
-            DATA => body.extend(payload),
-            HEADERS if flags & END_STREAM != 0 => break,
-            RST_STREAM | GOAWAY => break,
-            _ => {}
+    while let Some(chunk) = stream.data().await {
+        body.extend_from_slice(&chunk?);
+    }
+    // A call that fails at once has its status in the headers.
+    Ok((body, stream.trailers().await?.unwrap_or(head.headers)))
+}
+
+fn check_status(trailers: &HeaderMap) -> io::Result<()> {
+    if trailers.get("grpc-status").is_some_and(|status| status == "0") {
+        return Ok(());
+    }
+    let reason = trailers.get("grpc-message").map(|text| percent_decode(text.as_bytes()).decode_utf8_lossy());
+    Err(io::Error::other(format!(
+        "the container runtime reported: {}",
+        reason.as_deref().unwrap_or("an error")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http::Response;
+    use tokio::net::UnixListener;
+
+    /// Returns the request's message, or fails if that is empty.
+    async fn echo(listener: &UnixListener) {
+        let mut connection = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+        while let Some(Ok((request, mut respond))) = connection.accept().await {
+            tokio::spawn(async move {
+                let message = request.into_body().data().await.unwrap().unwrap();
+                if message.len() == PREFIX_BYTES {
+                    let head =
+                        Response::builder().header("grpc-status", 5).header("grpc-message", "no%20such pod");
+                    respond.send_response(head.body(()).unwrap(), true).unwrap();
+                    return;
+                }
+                let mut sender = respond.send_response(Response::new(()), false).unwrap();
+                sender.send_data(message, false).unwrap();
+                sender
+                    .send_trailers([("grpc-status".parse().unwrap(), 0.into())].into_iter().collect())
+                    .unwrap();
+            });
         }
     }
-    let message = body.get(MESSAGE_PREFIX..).map(<[u8]>::to_vec);
-    message.ok_or_else(|| io::Error::other("the container runtime reported an error; see its log"))
+
+    #[tokio::test]
+    async fn a_call_returns_the_message_or_the_servers_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket").display().to_string();
+        let listener = UnixListener::bind(&socket).unwrap();
+        let send = async |text: &str| {
+            let text = text.to_owned();
+            tokio::join!(call::<String>(&socket, "/a/B", &text), echo(&listener)).0
+        };
+        assert_eq!(send("pod").await.unwrap(), "pod");
+        assert_eq!(send("").await.unwrap_err().to_string(), "the container runtime reported: no such pod");
+    }
 }

@@ -1,15 +1,18 @@
 //! The calls of the Container Runtime Interface that stop pods and report their exits. Not every image has `crictl`.
-//!
-//! The field numbers are those of `runtime.v1` in k8s.io/cri-api.
 
 mod grpc;
-pub(crate) mod protobuf;
+mod messages;
 
-use protobuf::{Message, bytes, integer};
+use messages::{
+    ContainerFilter, ContainerStateValue, ContainerStatusResponse, ExecSyncRequest, ExecSyncResponse,
+    ListContainersRequest, ListContainersResponse, PodSandboxStatusResponse, StatusRequest,
+    StopContainerRequest,
+};
+use prost::Message;
 use std::{collections::BTreeMap, io, time::Duration};
 
-const CONTAINER_RUNNING: u64 = 1;
-const CONTAINER_EXITED: u64 = 2;
+const CONTAINER_RUNNING: i32 = 1;
+const CONTAINER_EXITED: i32 = 2;
 /// How long the runtime may take for a call, in addition to the time that it is asked to wait.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -38,7 +41,12 @@ pub struct Exit {
 pub struct Cri(pub &'static str);
 
 impl Cri {
-    async fn call(self, method: &str, wait: Duration, request: Vec<u8>) -> io::Result<Vec<u8>> {
+    async fn call<R: Message + Default>(
+        self,
+        method: &str,
+        wait: Duration,
+        request: impl Message,
+    ) -> io::Result<R> {
         let path = format!("/runtime.v1.RuntimeService/{method}");
         tokio::time::timeout(wait + CALL_TIMEOUT, grpc::call(self.0, &path, &request)).await?
     }
@@ -52,46 +60,54 @@ impl Cri {
     }
 
     pub async fn exit(self, id: &str) -> io::Result<Exit> {
-        let response = self.call("ContainerStatus", Duration::ZERO, bytes(1, id)).await?;
-        let status = Message(&response).message(1);
+        let request = StatusRequest { id: id.to_owned() };
+        let response: ContainerStatusResponse = self.call("ContainerStatus", Duration::ZERO, request).await?;
+        let status = response.status.unwrap_or_default();
         Ok(Exit {
-            started: Duration::from_nanos(status.integer(5)),
-            finished: Duration::from_nanos(status.integer(6)),
-            code: status.integer(7) as i32,
-            is_out_of_memory: status.string(10) == "OOMKilled",
+            started: Duration::from_nanos(status.started_at),
+            finished: Duration::from_nanos(status.finished_at),
+            code: status.exit_code,
+            is_out_of_memory: status.reason == "OOMKilled",
         })
     }
 
-    async fn containers(self, state: u64) -> io::Result<Vec<Container>> {
-        let request = bytes(1, bytes(2, integer(1, state)));
-        let response = self.call("ListContainers", Duration::ZERO, request).await?;
-        let container = |fields: Message<'_>| Container {
-            id: fields.string(1),
-            sandbox: fields.string(2),
-            name: fields.message(3).string(1),
-            labels: fields.map(8),
-            annotations: fields.map(9),
+    async fn containers(self, state: i32) -> io::Result<Vec<Container>> {
+        let filter = ContainerFilter { state: Some(ContainerStateValue { state }) };
+        let request = ListContainersRequest { filter: Some(filter) };
+        let response: ListContainersResponse = self.call("ListContainers", Duration::ZERO, request).await?;
+        let container = |listed: messages::Container| Container {
+            id: listed.id,
+            sandbox: listed.pod_sandbox_id,
+            name: listed.metadata.unwrap_or_default().name,
+            labels: listed.labels,
+            annotations: listed.annotations,
         };
-        Ok(Message(&response).repeated(1).map(container).collect())
+        Ok(response.containers.into_iter().map(container).collect())
     }
 
     /// Returns a pod's primary address. It is empty for a pod on the node's network.
     pub async fn pod_address(self, sandbox: &str) -> io::Result<String> {
-        let response = self.call("PodSandboxStatus", Duration::ZERO, bytes(1, sandbox)).await?;
-        Ok(Message(&response).message(1).message(5).string(1))
+        let request = StatusRequest { id: sandbox.to_owned() };
+        let response: PodSandboxStatusResponse =
+            self.call("PodSandboxStatus", Duration::ZERO, request).await?;
+        Ok(response.status.and_then(|status| status.network).unwrap_or_default().ip)
     }
 
     /// Runs a command in a container, and returns its exit code.
     pub async fn exec(self, id: &str, command: &[String], timeout: Duration) -> io::Result<i32> {
-        let mut request = bytes(1, id);
-        request.extend(command.iter().flat_map(|word| bytes(2, word)));
-        request.extend(integer(3, timeout.as_secs() + 1));
-        Ok(Message(&self.call("ExecSync", timeout, request).await?).integer(3) as i32)
+        let request = ExecSyncRequest {
+            container_id: id.to_owned(),
+            cmd: command.to_vec(),
+            timeout: timeout.as_secs() + 1,
+        };
+        let response: ExecSyncResponse = self.call("ExecSync", timeout, request).await?;
+        Ok(response.exit_code)
     }
 
     /// Sends a container its stop signal, kills it after `grace`, and returns once it has exited.
     pub async fn stop(self, id: &str, grace: Duration) -> io::Result<()> {
-        let request = [bytes(1, id), integer(2, grace.as_secs_f64().round() as u64)].concat();
-        self.call("StopContainer", grace, request).await.map(drop)
+        let request =
+            StopContainerRequest { container_id: id.to_owned(), timeout: grace.as_secs_f64().round() as u64 };
+        self.call("StopContainer", grace, request).await
     }
 }
