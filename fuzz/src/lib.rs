@@ -607,9 +607,7 @@ pub fn fleet_answers(data: &[u8]) {
         let files = names.iter().map(|name| ((*name).to_owned(), data.to_vec())).collect();
         let _ = replay(&files).and_then(|database| database.select("nodes", &["id", "name"]));
     }
-    let mut database = Database::default();
-    (1..).zip(data.chunks(512)).for_each(|(number, page)| database.write_page(number, page));
-    let _ = database.select("nodes", &["id", "name"]);
+    let _ = Database::from_file(data.to_vec()).and_then(|database| database.select("nodes", &["id", "name"]));
     let text = String::from_utf8_lossy(data);
     let ages = ages_in_table(&text);
     assert!(ages.len() <= text.lines().count());

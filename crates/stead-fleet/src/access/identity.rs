@@ -69,7 +69,7 @@ fn parse(line: &str) -> Option<Engine> {
         directory: directory.to_owned(),
         is_clustered: cluster.is_some(),
         cluster: cluster.unwrap_or_else(|| server.clone()),
-        member: Database::from_file(&local).and_then(|local| member_name(&local, &server)),
+        member: Database::from_file(local).and_then(|local| member_name(&local, &server)),
         server,
         digest: digest.iter().map(|byte| format!("{byte:02x}")).collect(),
     })

@@ -83,7 +83,7 @@ pub async fn known_members(shell: &dyn Shell, member: &str) -> Option<Vec<RaftMe
     let script = r#"base64 <"$STEAD_ENGINE_DIR/database/local.db""#;
     let encoded = stdout_of(shell, member, &["sh", "-c", script]).await.ok()?;
     let file = STANDARD.decode(encoded.split_whitespace().collect::<String>()).ok()?;
-    let rows = Database::from_file(&file)?.select("raft_nodes", &["name", "address", "role"])?;
+    let rows = Database::from_file(file)?.select("raft_nodes", &["name", "address", "role"])?;
     let parse = |[name, address, role]: [String; 3]| RaftMember { name, address, is_voter: role == VOTER };
     rows.into_iter().map(|row| row.try_into().ok().map(parse)).collect()
 }

@@ -3,10 +3,7 @@
 //! The result includes uncommitted entries, just as a member's database does after a recovery from quorum loss. The
 //! formats are defined in `src/fsm.c` and `src/command.h` of cowsql and dqlite.
 
-use super::{
-    FORMAT, Position, batch, read_u32, read_u64, segment, snapshot,
-    sqlite::{Database, big_endian},
-};
+use super::{FORMAT, Position, batch, read_u32, read_u64, segment, snapshot, sqlite::Database};
 use std::collections::BTreeMap;
 
 /// The name of the engines' global database.
@@ -23,7 +20,12 @@ pub const MAX_BYTES: usize = 2 << 30;
 /// Applies the log to the newest snapshot. `files` maps the file names in `database/global` to their contents. Returns
 /// `None` if anything is missing or has an unknown format.
 pub fn replay(files: &BTreeMap<String, Vec<u8>>) -> Option<Database> {
-    let mut database = Database::default();
+    Database::from_file(replay_pages(files)?)
+}
+
+/// Returns the content of the database's file.
+fn replay_pages(files: &BTreeMap<String, Vec<u8>>) -> Option<Vec<u8>> {
+    let mut database = Vec::new();
     let complete = files.iter().filter(|(name, _)| files.contains_key(&format!("{name}.meta")));
     let newest = complete.filter_map(|(name, content)| Some((snapshot(name)?, content))).max_by_key(|s| s.0);
     let mut applied = 0;
@@ -79,7 +81,7 @@ fn entries(segment: &[u8]) -> Option<Vec<(u8, &[u8])>> {
 }
 
 /// Writes the pages in a log entry to the database. Entries without pages, such as membership changes, are ignored.
-fn apply(database: &mut Database, kind: u8, entry: &[u8]) -> Option<()> {
+fn apply(database: &mut Vec<u8>, kind: u8, entry: &[u8]) -> Option<()> {
     if kind != RAFT_COMMAND {
         return Some(());
     }
@@ -94,13 +96,13 @@ fn apply(database: &mut Database, kind: u8, entry: &[u8]) -> Option<()> {
     let (numbers, pages) = frames.get(24..)?.split_at_checked(8 * count).filter(|_| is_commit)?;
     for index in (0..count).filter(|_| name == DATABASE) {
         let page = pages.get(index * page_size..(index + 1) * page_size)?;
-        database.write_page(read_u64(numbers, 8 * index)?, page);
+        write_page(database, read_u64(numbers, 8 * index)?, page)?;
     }
     Some(())
 }
 
 /// Loads a snapshot: first the pages of the main file, then those of its write-ahead log.
-fn restore(database: &mut Database, snapshot: &[u8]) -> Option<()> {
+fn restore(database: &mut Vec<u8>, snapshot: &[u8]) -> Option<()> {
     let mut rest = snapshot.get(16..).filter(|_| read_u64(snapshot, 0) == Some(SNAPSHOT_FORMAT))?;
     loop {
         let (name, sizes) = text(rest)?;
@@ -111,13 +113,26 @@ fn restore(database: &mut Database, snapshot: &[u8]) -> Option<()> {
             continue;
         }
         let page_size = big_endian(main, 16, 2).filter(|size| *size >= 512)? as usize;
-        (1..).zip(main.chunks_exact(page_size)).for_each(|(number, page)| database.write_page(number, page));
+        main.clone_into(database);
         // The WAL header takes 32 bytes. Each frame has a 24-byte header that starts with the page number.
         for frame in wal.get(32..).unwrap_or_default().chunks_exact(24 + page_size) {
-            database.write_page(big_endian(frame, 0, 4)?, &frame[24..]);
+            write_page(database, big_endian(frame, 0, 4)?, &frame[24..])?;
         }
         return Some(());
     }
+}
+
+/// Pages are numbered from 1. Those that were never written stay zero, which SQLite reports as damage.
+fn write_page(database: &mut Vec<u8>, number: u64, page: &[u8]) -> Option<()> {
+    let end = usize::try_from(number).ok()?.checked_mul(page.len()).filter(|end| *end <= MAX_BYTES)?;
+    let start = end.checked_sub(page.len())?;
+    database.resize(end.max(database.len()), 0);
+    database[start..end].copy_from_slice(page);
+    Some(())
+}
+
+fn big_endian(bytes: &[u8], at: usize, size: usize) -> Option<u64> {
+    Some(bytes.get(at..at + size)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
 }
 
 /// Splits off a NUL-terminated string that is padded to a multiple of 8 bytes.
@@ -162,9 +177,9 @@ mod tests {
     fn a_log_with_missing_entries_or_an_unknown_format_is_not_replayed() {
         let files =
             |name: &str, format: u64| BTreeMap::from([(name.to_owned(), format.to_le_bytes().to_vec())]);
-        assert!(replay(&files("open-1", FORMAT)).is_some());
-        assert!(replay(&files("open-1", 2)).is_none());
-        assert!(replay(&files("5-9", FORMAT)).is_none());
+        assert!(replay_pages(&files("open-1", FORMAT)).is_some());
+        assert!(replay_pages(&files("open-1", 2)).is_none());
+        assert!(replay_pages(&files("5-9", FORMAT)).is_none());
     }
 
     #[test]
@@ -182,7 +197,7 @@ mod tests {
         fn malformed_input_is_rejected_without_a_panic(
             bytes in prop::collection::vec(prop_oneof![0..3_u8, any::<u8>()], 0..200),
         ) {
-            let mut database = Database::default();
+            let mut database = Vec::new();
             let _ = decompress(&bytes);
             let _ = apply(&mut database, RAFT_COMMAND, &[&[1, 2][..], &bytes].concat());
             prop_assert!(restore(&mut database, &[&SNAPSHOT_FORMAT.to_le_bytes()[..], &bytes].concat()).is_none());
