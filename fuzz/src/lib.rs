@@ -54,7 +54,7 @@ use stead_metal::{
 use stead_node::api::{Route, route};
 use stead_one::{disks, document, instance, instance::raw, lxdrc, payload};
 use stead_os::{
-    gpt::{SectorSize, Table},
+    gpt::{Place, SectorSize, Table},
     mountinfo, qmp,
     qmp::Message as QmpMessage,
 };
@@ -816,8 +816,11 @@ pub fn dhcp_messages(data: &[u8]) {
 /// A valid partition table or A/B slot selection must round-trip.
 pub fn disk_tables(data: &[u8]) {
     for size in [SectorSize::Bytes512, SectorSize::Bytes4096] {
-        if let Ok(table) = Table::parse(data, size) {
-            assert_eq!(Table::parse(&table.primary(), size).as_ref(), Ok(&table));
+        // The data starts at LBA 1.
+        let mut disk = io::Cursor::new([&vec![0; size as usize][..], data].concat());
+        if let Some(table) = Table::read(&mut disk, size) {
+            table.write(&mut disk, Place::Primary).expect("memory can be written");
+            assert_eq!(Table::read(&mut disk, size), Some(table));
         }
     }
     if let Some(choice) = BootChoice::from_block(data) {

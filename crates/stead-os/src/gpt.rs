@@ -1,16 +1,14 @@
-//! Parses and serialises GUID partition tables (UEFI specification, chapter 5). Does no I/O.
+//! Reads and writes GUID partition tables (UEFI specification, chapter 5) of the conventional layout.
 //!
-//! The `gpt` crate is not used because it renumbers partitions when writing and does not move the backup table after a
-//! disk has grown.
+//! The two copies of a table are written separately, so that the caller can sync one before it changes the other.
+
+use gptman::{GPT, GPTHeader, GPTPartitionEntry};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 
 /// The conventional number of partition entries.
-const ENTRIES: usize = 128;
+const ENTRIES: u32 = 128;
 /// Size of a partition entry, in bytes.
-const ENTRY: usize = 128;
-/// Size of the header without padding, in bytes.
-const HEADER: usize = 92;
-/// Maximum length of a partition name, in UTF-16 code units.
-const NAME: usize = 36;
+const ENTRY: u32 = 128;
 
 /// The logical sector size of a disk, which is the unit of all LBAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -23,11 +21,6 @@ pub enum SectorSize {
 impl SectorSize {
     pub const fn bytes(self) -> u64 {
         self as u64
-    }
-
-    /// Returns the size in bytes of the primary GPT (header and entries), which starts at LBA 1.
-    pub const fn primary_bytes(self) -> usize {
-        self as usize + ENTRIES * ENTRY
     }
 
     /// Returns the number of sectors in the partition entry array.
@@ -101,47 +94,51 @@ pub struct Table {
     pub partitions: Vec<Partition>,
 }
 
-/// An error from parsing a GPT.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum GptError {
-    #[error("no GUID partition table found")]
-    Missing,
-    /// A checksum does not match, or the table is truncated.
-    #[error("the GUID partition table is corrupt")]
-    Corrupt,
-    /// The header or the entry array has a non-standard size or position.
-    #[error("the GUID partition table has an unsupported layout")]
-    Unsupported,
+/// One of the two copies of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Place {
+    /// Starts at LBA 1.
+    Primary,
+    /// Ends with the disk.
+    Backup,
 }
 
 impl Table {
-    /// Parses the primary GPT, given the [`SectorSize::primary_bytes`] that start at LBA 1.
-    pub fn parse(copy: &[u8], sector_size: SectorSize) -> Result<Self, GptError> {
-        let header = copy.get(..HEADER).ok_or(GptError::Missing)?;
-        if !header.starts_with(b"EFI PART") {
-            return Err(GptError::Missing);
+    /// Reads the primary GPT or, if that is damaged, the backup. Returns `None` if the disk has no usable table.
+    pub fn read(disk: &mut (impl Read + Seek), sector_size: SectorSize) -> Option<Self> {
+        match Self::read_at(disk, SeekFrom::Start(sector_size.bytes()), sector_size) {
+            Ok(table) => Some(table),
+            // The table was erased on purpose, or never existed.
+            Err(gptman::Error::InvalidSignature) => None,
+            Err(_) => Self::read_at(disk, SeekFrom::End(-(sector_size as i64)), sector_size).ok(),
         }
-        if number(header, 12, 4) != HEADER as u64
-            || number(header, 80, 4) != ENTRIES as u64
-            || number(header, 84, 4) != ENTRY as u64
-            || number(header, 72, 8) != 2
-        {
-            return Err(GptError::Unsupported);
+    }
+
+    fn read_at(disk: &mut (impl Read + Seek), at: SeekFrom, sector_size: SectorSize) -> gptman::Result<Self> {
+        let own_lba = disk.seek(at)? / sector_size.bytes();
+        let header = GPTHeader::read_from(disk)?;
+        let last_lba = own_lba.max(header.backup_lba);
+        let entries_lba = if own_lba == 1 { 2 } else { own_lba.saturating_sub(sector_size.entry_sectors()) };
+        // With another layout, gptman can panic, or allocate as much as the header says.
+        let layout =
+            (header.number_of_partition_entries, header.size_of_partition_entry, header.partition_entry_lba);
+        if layout != (ENTRIES, ENTRY, entries_lba) || last_lba == u64::MAX {
+            return Err(gptman::Error::InvalidHeaderSize);
         }
-        let mut blank = header.to_vec();
-        blank[16..20].fill(0);
-        let entries = copy.get(sector_size as usize..sector_size.primary_bytes()).ok_or(GptError::Corrupt)?;
-        if u64::from(crc32fast::hash(&blank)) != number(header, 16, 4)
-            || u64::from(crc32fast::hash(entries)) != number(header, 88, 4)
-        {
-            return Err(GptError::Corrupt);
-        }
-        let partitions = (1..).zip(entries.chunks_exact(ENTRY)).filter(|(_, e)| e[..16] != [0; 16]);
+        let entries = (1..).zip(header.read_partitions(disk, sector_size.bytes())?);
+        let partitions = entries.filter(|(_, entry)| entry.is_used()).map(|(number, entry)| Partition {
+            number,
+            kind: Guid(entry.partition_type_guid),
+            id: Guid(entry.unique_partition_guid),
+            first: entry.starting_lba,
+            last: entry.ending_lba,
+            name: entry.partition_name.to_string(),
+        });
         Ok(Self {
-            disk: guid(header, 56),
+            disk: Guid(header.disk_guid),
             sector_size,
-            sectors: number(header, 32, 8).checked_add(1).ok_or(GptError::Corrupt)?,
-            partitions: partitions.map(|(number, entry)| partition(number, entry)).collect(),
+            sectors: last_lba + 1,
+            partitions: partitions.collect(),
         })
     }
 
@@ -156,105 +153,56 @@ impl Table {
         self.sectors.saturating_sub(2 + self.sector_size.entry_sectors())
     }
 
-    /// Serialises the primary GPT, which starts at LBA 1.
-    pub fn primary(&self) -> Vec<u8> {
-        let entries = self.entries();
-        let mut copy = self.header(&entries, 1, self.sectors.saturating_sub(1), 2);
-        copy.extend(entries);
-        copy
+    pub fn write(&self, disk: &mut (impl Write + Seek), place: Place) -> io::Result<()> {
+        let last_lba = self.sectors.saturating_sub(1);
+        let (own_lba, other_lba, entries_lba) = match place {
+            Place::Primary => (1, last_lba, 2),
+            Place::Backup => (last_lba, 1, self.last_usable() + 1),
+        };
+        let mut header = GPTHeader {
+            signature: *b"EFI PART",
+            revision: [0, 0, 1, 0],
+            header_size: 92,
+            crc32_checksum: 0,
+            reserved: [0; 4],
+            primary_lba: own_lba,
+            backup_lba: other_lba,
+            first_usable_lba: 2 + self.sector_size.entry_sectors(),
+            last_usable_lba: self.last_usable(),
+            disk_guid: self.disk.0,
+            partition_entry_lba: entries_lba,
+            number_of_partition_entries: ENTRIES,
+            size_of_partition_entry: ENTRY,
+            partition_entry_array_crc32: 0,
+        };
+        let entries = Vec::from_iter((1..=ENTRIES).map(|number| self.entry(number)));
+        header.write_into(disk, self.sector_size.bytes(), &entries).map_err(io::Error::other)
     }
 
-    /// Serialises the backup GPT at the end of the disk. Also returns its starting LBA.
-    pub fn backup(&self) -> (u64, Vec<u8>) {
-        let mut copy = self.entries();
-        let at = self.last_usable() + 1;
-        let header = self.header(&copy, self.sectors.saturating_sub(1), 1, at);
-        copy.extend(header);
-        (at, copy)
+    /// Writes a single MBR partition that covers the whole disk, and leaves the boot code unchanged.
+    pub fn write_protective_mbr(&self, disk: &mut (impl Write + Seek)) -> io::Result<()> {
+        GPT::write_protective_mbr_into(disk, self.sector_size.bytes()).map_err(io::Error::other)
     }
 
-    /// Returns the protective MBR: a single partition that covers the disk. Write it at offset 446 of the first sector.
-    pub fn protective_mbr(&self) -> [u8; 66] {
-        let mut table = [0; 66];
-        let sectors = u32::try_from(self.sectors.saturating_sub(1)).unwrap_or(u32::MAX);
-        // Not bootable, type 0xEE, from head 0 sector 2 to the maximum CHS address.
-        table[1..8].copy_from_slice(&[0, 2, 0, 0xee, 0xff, 0xff, 0xff]);
-        table[8..12].copy_from_slice(&1u32.to_le_bytes());
-        table[12..16].copy_from_slice(&sectors.to_le_bytes());
-        table[64..].copy_from_slice(&[0x55, 0xaa]);
-        table
+    fn entry(&self, number: u32) -> GPTPartitionEntry {
+        let partition = self.partitions.iter().find(|partition| partition.number == number);
+        partition.map_or_else(GPTPartitionEntry::empty, |partition| GPTPartitionEntry {
+            partition_type_guid: partition.kind.0,
+            unique_partition_guid: partition.id.0,
+            starting_lba: partition.first,
+            ending_lba: partition.last,
+            attribute_bits: 0,
+            partition_name: partition.name.as_str().into(),
+        })
     }
-
-    fn entries(&self) -> Vec<u8> {
-        let mut entries = vec![0; ENTRIES * ENTRY];
-        for partition in &self.partitions {
-            let at = (partition.number as usize).saturating_sub(1) * ENTRY;
-            let Some(entry) = entries.get_mut(at..at + ENTRY) else { continue };
-            entry[..16].copy_from_slice(&partition.kind.0);
-            entry[16..32].copy_from_slice(&partition.id.0);
-            entry[32..40].copy_from_slice(&partition.first.to_le_bytes());
-            entry[40..48].copy_from_slice(&partition.last.to_le_bytes());
-            for (unit, place) in partition.name.encode_utf16().take(NAME).zip(entry[56..].chunks_exact_mut(2))
-            {
-                place.copy_from_slice(&unit.to_le_bytes());
-            }
-        }
-        entries
-    }
-
-    /// Serialises a header, padded to one sector.
-    fn header(&self, entries: &[u8], my_lba: u64, alternate_lba: u64, entries_at: u64) -> Vec<u8> {
-        let mut header = vec![0; self.sector_size as usize];
-        let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, b"EFI PART");
-        // Revision 1.0.
-        put(8, &[0, 0, 1, 0]);
-        put(12, &(HEADER as u32).to_le_bytes());
-        put(24, &my_lba.to_le_bytes());
-        put(32, &alternate_lba.to_le_bytes());
-        put(40, &(2 + self.sector_size.entry_sectors()).to_le_bytes());
-        put(48, &self.last_usable().to_le_bytes());
-        put(56, &self.disk.0);
-        put(72, &entries_at.to_le_bytes());
-        put(80, &(ENTRIES as u32).to_le_bytes());
-        put(84, &(ENTRY as u32).to_le_bytes());
-        put(88, &crc32fast::hash(entries).to_le_bytes());
-        let sum = crc32fast::hash(&header[..HEADER]);
-        header[16..20].copy_from_slice(&sum.to_le_bytes());
-        header
-    }
-}
-
-fn partition(position: u32, entry: &[u8]) -> Partition {
-    let units = entry[56..].chunks_exact(2).map(|unit| u16::from_le_bytes([unit[0], unit[1]]));
-    let name: Vec<u16> = units.take_while(|unit| *unit != 0).collect();
-    Partition {
-        number: position,
-        kind: guid(entry, 0),
-        id: guid(entry, 16),
-        first: number(entry, 32, 8),
-        last: number(entry, 40, 8),
-        name: String::from_utf16_lossy(&name),
-    }
-}
-
-/// Reads a little-endian integer of `length` bytes.
-fn number(bytes: &[u8], at: usize, length: usize) -> u64 {
-    bytes[at..at + length].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
-}
-
-fn guid(bytes: &[u8], at: usize) -> Guid {
-    Guid(std::array::from_fn(|i| bytes[at + i]))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use io::Cursor;
 
-    const SMALL: SectorSize = SectorSize::Bytes512;
-    const PRIMARY_BYTES: usize = SMALL.primary_bytes();
-
-    fn table(sectors: u64) -> Table {
+    fn table(sector_size: SectorSize) -> Table {
         let part = |number, first, last, name: &str| Partition {
             number,
             kind: Guid::LINUX,
@@ -263,41 +211,39 @@ mod tests {
             last,
             name: name.into(),
         };
-        let partitions = vec![part(1, 2048, 4095, "one"), part(3, 4096, 8191, "drei ü")];
-        Table { disk: Guid::from_random([7; 16]), sector_size: SMALL, sectors, partitions }
+        let partitions = vec![part(1, 40, 59, "one"), part(3, 60, 99, "drei ü")];
+        Table { disk: Guid::from_random([7; 16]), sector_size, sectors: 200, partitions }
+    }
+
+    fn disk(table: &Table) -> Cursor<Vec<u8>> {
+        let mut disk = Cursor::new(vec![0; (table.sectors * table.sector_size.bytes()) as usize]);
+        table.write(&mut disk, Place::Backup).unwrap();
+        table.write(&mut disk, Place::Primary).unwrap();
+        disk
     }
 
     #[test]
     fn round_trips() {
-        let table = table(100_000);
-        let copy = table.primary();
-        assert_eq!(copy.len(), PRIMARY_BYTES);
-        assert_eq!(Table::parse(&copy, SMALL).as_ref(), Ok(&table));
-        assert_eq!((table.free_from(), table.last_usable()), (8192, 99_966));
-        let (at, second) = table.backup();
-        assert_eq!((at, at + second.len() as u64 / 512), (99_967, 100_000));
-        // The primary and the backup have the same entries.
-        assert_eq!(second[..ENTRIES * ENTRY], copy[512..]);
-    }
-
-    #[test]
-    fn large_sectors_shorten_the_entry_array() {
-        let table = Table { sector_size: SectorSize::Bytes4096, ..table(100_000) };
-        assert_eq!(Table::parse(&table.primary(), table.sector_size).as_ref(), Ok(&table));
-        let (at, backup) = table.backup();
-        assert_eq!((table.last_usable(), at, backup.len()), (99_994, 99_995, 5 * 4096));
-    }
-
-    #[test]
-    fn corruption_is_detected() {
-        let copy = table(100_000).primary();
-        for at in [9, 40, 60, 600, PRIMARY_BYTES - 1] {
-            let mut damaged = copy.clone();
-            damaged[at] ^= 1;
-            assert_eq!(Table::parse(&damaged, SMALL), Err(GptError::Corrupt), "byte {at}");
+        for (sector_size, last_usable) in [(SectorSize::Bytes512, 166), (SectorSize::Bytes4096, 194)] {
+            let table = table(sector_size);
+            assert_eq!((table.free_from(), table.last_usable()), (100, last_usable));
+            assert_eq!(Table::read(&mut disk(&table), sector_size), Some(table));
         }
-        assert_eq!(Table::parse(&[0; PRIMARY_BYTES], SMALL), Err(GptError::Missing));
-        assert_eq!(Table::parse(&copy[..600], SMALL), Err(GptError::Corrupt));
+    }
+
+    #[test]
+    fn the_backup_replaces_a_damaged_table_but_not_an_erased_one() {
+        let table = table(SectorSize::Bytes512);
+        for at in [521, 552, 572, 1100, 34 * 512 - 1] {
+            let mut disk = disk(&table);
+            disk.get_mut()[at] ^= 1;
+            assert_eq!(Table::read(&mut disk, table.sector_size).as_ref(), Some(&table), "byte {at}");
+            disk.get_mut()[198 * 512] ^= 1;
+            assert_eq!(Table::read(&mut disk, table.sector_size), None, "byte {at}");
+        }
+        let mut disk = disk(&table);
+        disk.get_mut()[512..1024].fill(0);
+        assert_eq!(Table::read(&mut disk, table.sector_size), None);
     }
 
     #[test]

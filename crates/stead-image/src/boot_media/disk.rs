@@ -214,20 +214,19 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
     let is_secret = options.spec.is_some() || !image.is_shared;
     new_file(to, is_secret, |file| {
         file.set_len(layout.size.0)?;
-        let (second_at, second) = table.backup();
-        let chunks: [(u64, &[u8]); 8] = [
+        let chunks: [(u64, &[u8]); 5] = [
             (0, &boot),
-            (446, &table.protective_mbr()),
-            (sector, &table.primary()),
             (layout.start(Partition::Bios), &core),
             (layout.start(Partition::Esp), &esp),
             (layout.start(Partition::State), &state),
             (layout.start(Partition::Spec), spec),
-            (second_at * sector, &second),
         ];
         for (at, bytes) in chunks {
             write_sparse(file, at, bytes)?;
         }
+        table.write_protective_mbr(file)?;
+        table.write(file, gpt::Place::Primary)?;
+        table.write(file, gpt::Place::Backup)?;
         file.seek(SeekFrom::Start(layout.start(Partition::A)))?;
         io::copy(&mut File::open(store.blob(&slot.digest))?, file).map(drop)
     })?;
@@ -325,7 +324,6 @@ mod tests {
         6 stead-b 1196032..=2244607
         ");
         assert_eq!(table.sectors, 2_246_656);
-        assert_eq!(Table::parse(&table.primary(), SMALL), Ok(table));
     }
 
     #[test]

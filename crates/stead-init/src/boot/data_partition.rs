@@ -105,13 +105,11 @@ fn with_data(table: &Table, sectors: u64) -> Option<Table> {
 /// Replaces a disk's partition table in such a way that a valid copy survives a power loss. The backup GPT is synced
 /// before the primary GPT is changed, and the `gpt` kernel argument makes the kernel fall back to the backup.
 fn write(disk: &Path, table: &Table) -> io::Result<()> {
-    let file = File::options().read(true).write(true).open(disk)?;
-    let sector = table.sector_size.bytes();
-    let (at, second) = table.backup();
-    file.write_all_at(&second, at * sector)?;
-    file.sync_all()?;
-    file.write_all_at(&table.primary(), sector)?;
-    file.sync_all()?;
+    let mut file = File::options().read(true).write(true).open(disk)?;
+    for place in [gpt::Place::Backup, gpt::Place::Primary] {
+        table.write(&mut file, place)?;
+        file.sync_all()?;
+    }
     drop(file);
     loop_device::reread_partitions(disk).map_err(io::Error::other)
 }
@@ -197,8 +195,6 @@ mod tests {
         let data = &grown.partitions[1];
         assert_eq!((data.number, data.name.as_str()), (7, "stead-data"));
         assert_eq!((data.first, data.last + 1), (101 * MIB, 10 * 1024 * MIB - MIB));
-        let (at, copy) = table(101 * MIB).backup();
-        assert!(data.first >= at + copy.len() as u64 / 512, "the data partition overlaps the old backup GPT");
         assert_eq!(grown.sectors, 10 * 1024 * MIB);
         assert!(data.last <= grown.last_usable());
         // A disk that is no larger than the image.

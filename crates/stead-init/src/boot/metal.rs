@@ -15,7 +15,7 @@ use crate::{
 use std::{
     fs,
     fs::File,
-    io::{Read, Seek, SeekFrom},
+    io::Read,
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -230,10 +230,7 @@ fn partition(disk: &Path, part: Partition) -> Option<PathBuf> {
 fn read_table(disk: &Path) -> Option<Table> {
     let size = Path::new(SYS_BLOCK).join(disk.file_name()?).join("queue/logical_block_size");
     let size: SectorSize = fs::read_to_string(size).ok()?.trim().parse().ok()?;
-    let mut copy = vec![0; size.primary_bytes()];
-    let mut file = File::open(disk).ok()?;
-    file.seek(SeekFrom::Start(size.bytes())).and_then(|_| file.read_exact(&mut copy)).ok()?;
-    Table::parse(&copy, size).ok()
+    Table::read(&mut File::open(disk).ok()?, size)
 }
 
 fn mount(device: &Path, filesystem: &'static str) -> Result<(), BootError> {

@@ -98,12 +98,8 @@ fn drive(disk: &Path) -> String {
 
 /// Returns a partition's byte offset.
 fn start(disk: &File, part: Partition) -> u64 {
-    let read = |size: SectorSize| {
-        let mut copy = vec![0; size.primary_bytes()];
-        disk.read_exact_at(&mut copy, size.bytes()).unwrap();
-        Table::parse(&copy, size)
-    };
-    let table = read(SectorSize::Bytes512).or_else(|_| read(SectorSize::Bytes4096)).unwrap();
+    let read = |size: SectorSize| Table::read(&mut &*disk, size);
+    let table = read(SectorSize::Bytes512).or_else(|| read(SectorSize::Bytes4096)).unwrap();
     let partition = table.partitions.iter().find(|partition| partition.number == part.number());
     partition.unwrap().first * table.sector_size.bytes()
 }
