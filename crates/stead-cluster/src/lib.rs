@@ -6,7 +6,7 @@
 //! `down` can clean up.
 //!
 //! Machines and networks are implemented in `stead-machine`, the node's software in `stead-node`, and images in
-//! `stead-image`. Faults are in `stead-faults`, and the other operations on a cluster in `stead-operations`.
+//! `stead-image`. The commands for faults are in `stead-faults`, and the other operations on a cluster in `stead-operations`.
 
 pub mod access;
 pub mod apply;
@@ -18,10 +18,11 @@ mod domain;
 pub mod downloads;
 pub mod error;
 mod event;
-mod fault_hooks;
+pub mod faults;
 #[cfg(test)]
 mod fixtures;
 pub mod metal;
+mod migrate;
 mod ops;
 pub mod plan;
 pub mod preflight;
@@ -33,7 +34,6 @@ pub mod state;
 pub use cluster::{Agents, Capability, Cluster, LockedCluster, Site, WhenBusy};
 pub use error::ClusterError;
 pub use event::{Event, Events};
-pub use fault_hooks::FaultHooks;
 pub use ops::{down, power, up};
 pub use plan::Plan;
 pub use state::{layout::Layout, record::Record};
@@ -52,7 +52,6 @@ pub struct Host {
     pub exe: PathBuf,
     /// The proxy variables, and the locations of the user's registry logins.
     pub registry: stead_image::transfer::Access,
-    pub faults: &'static dyn FaultHooks,
     /// The builds that image names stand for during a test.
     pub pins: stead_image::store::Pins,
 }

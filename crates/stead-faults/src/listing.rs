@@ -1,7 +1,7 @@
 //! Describes a cluster's faults for `status` and for the commands that change them.
 
-use crate::{store, triggers::firing_of};
 use serde::Serialize;
+use stead_cluster::faults::{store, triggers::firing_of};
 use stead_cluster::{
     Layout,
     state::faults::{Entry, FaultList, Seen, Stage, now_us},

@@ -48,7 +48,6 @@ mod tests {
             user_dir: state,
             exe: "stead".into(),
             registry: Default::default(),
-            faults: &crate::Hooks,
             pins: Default::default(),
         };
         let cluster = Cluster::inspect(&host, &"lab".parse().unwrap()).unwrap();

@@ -1,14 +1,14 @@
 //! Performs all steps of the list of faults that are due, including those that cut or restore a node's power.
 
-use crate::{
+use crate::lost;
+use futures_util::{FutureExt, future::try_join_all};
+use std::{collections::BTreeSet, future::pending, pin::pin, time::Duration};
+use stead_cluster::faults::{
     controller::{Controller, Failure},
-    lost,
     perform::write_back,
     plan::Step,
     store,
 };
-use futures_util::{FutureExt, future::try_join_all};
-use std::{collections::BTreeSet, future::pending, pin::pin, time::Duration};
 use stead_cluster::{
     Cluster, ClusterError, Events, LockedCluster,
     error::FaultProblem,

@@ -1,13 +1,12 @@
 //! Injects and undoes the faults of nodes on time, inside the network's supervisor.
 
-use crate::{
+use crate::power::{apply_due_faults, replace_lost};
+use std::{io, time::Duration};
+use stead_cluster::faults::{
     controller::{Controller, Failure},
-    pods,
-    power::{apply_due_faults, replace_lost},
-    store,
+    pods, store,
     triggers::firing_of,
 };
-use std::{io, time::Duration};
 use stead_cluster::{
     Cluster, ClusterError, Events, Host,
     error::{FaultProblem, chain},

@@ -196,7 +196,6 @@ pub fn host(state_dir: PathBuf, own: &Path, context: &Context) -> Host {
         exe: context.exe.clone(),
         registry: context.registry.clone(),
         user_dir: own.to_owned(),
-        faults: &stead_faults::Hooks,
         pins: Default::default(),
     }
 }

@@ -8,6 +8,7 @@ use crate::{
     apply::{machines, members::records, observe},
     blocking::blocking,
     error::RequestError,
+    faults::life_cycle,
     plan::{Deletion, DeletionKind, Power, state_disk},
     state::{claim, identities},
 };
@@ -70,7 +71,7 @@ pub fn check_mode(cluster: &Cluster, mode: DownMode) -> Result<(), ClusterError>
 
 /// Ends the faults that would keep nodes from stopping, and shuts all nodes down cleanly. The network stays.
 pub async fn shut_down(cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
-    cluster.host.faults.end_for_shutdown(&cluster.layout, true, events).await;
+    life_cycle::end_for_shutdown(&cluster.layout, true, events).await;
     power::reach(cluster, cluster.layout.existing_nodes()?.into_iter().collect(), Power::Off, events).await
 }
 
@@ -115,7 +116,7 @@ pub async fn tear_down(
         // Record this first, so that `up --all` skips the cluster even if stopping it fails.
         Record { stopped: true, ..record }.save(layout)?;
     }
-    handle.host.faults.end_for_shutdown(layout, mode != DownMode::Delete, events).await;
+    life_cycle::end_for_shutdown(layout, mode != DownMode::Delete, events).await;
     events.step("nodes");
     let nodes = layout.existing_nodes()?;
     let mut errors = Vec::new();

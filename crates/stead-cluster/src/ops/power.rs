@@ -12,6 +12,7 @@ use crate::{
     },
     cluster::WhenBusy,
     error::{NotUp, RequestError},
+    faults::life_cycle,
     plan::{
         Action, Power, PowerGoal,
         desired::Desired,
@@ -45,9 +46,9 @@ pub async fn switch(
     let locked = match power {
         Power::Kill => {
             let locked = cluster.try_lock()?;
-            host.faults.record_power_cut(layout, &nodes).await;
+            life_cycle::record_power_cut(layout, &nodes).await;
             let result = cut(&cluster, locked.as_ref(), nodes, events).await;
-            host.faults.follow_boots(layout).await;
+            life_cycle::follow_boots(layout).await;
             return result;
         }
         Power::Reset => match cluster.try_lock()? {
@@ -68,13 +69,13 @@ pub async fn switch(
     // The command that held the lock may have changed the cluster.
     let nodes = select(&cluster, names, &power)?;
     if power != Power::Reset {
-        host.faults.resume(layout, &nodes).await?;
+        life_cycle::Halting::observe(layout, &nodes).end(layout).await?;
     }
     if power == Power::On {
         finish_stops(&locked, events).await?;
     }
     let switched = reach(&locked, nodes, power, events).await;
-    host.faults.follow_boots(layout).await;
+    life_cycle::follow_boots(layout).await;
     switched
 }
 
@@ -95,7 +96,7 @@ pub async fn dry_run(
     let nodes = select(&cluster, names, &power)?;
     let ends_faults = match power {
         Power::Kill | Power::Reset => Vec::new(),
-        _ => host.faults.halting(&cluster.layout, &nodes),
+        _ => life_cycle::Halting::observe(&cluster.layout, &nodes).describe(),
     };
     Ok(Plan { ends_faults, ..plan(&cluster, nodes, power).await? })
 }

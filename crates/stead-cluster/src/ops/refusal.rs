@@ -6,8 +6,8 @@ use super::{
     power,
 };
 use crate::{
-    Cluster, ClusterError, Events, Layout, LockedCluster, Record, blocking::blocking, plan::Power,
-    state::faults::Entry,
+    Cluster, ClusterError, Events, Layout, LockedCluster, Record, blocking::blocking, faults::life_cycle,
+    plan::Power, state::faults::Entry,
 };
 use std::{collections::BTreeSet, fs, path::PathBuf};
 use stead_core::NodeName;
@@ -77,6 +77,6 @@ impl Before {
         for (path, content) in &self.files {
             state::write(path, content)?;
         }
-        host.faults.reinstate(layout, self.resumed).await
+        life_cycle::reinstate(layout, self.resumed).await
     }
 }

@@ -3,16 +3,50 @@
 
 use super::{down, power};
 use crate::{
-    Cluster, ClusterError, Events, LockedCluster, Record,
+    Cluster, ClusterError, Events, LockedCluster, Plan, Record,
     apply::{compat, memory},
     blocking::blocking,
+    faults::life_cycle::{self, Halting},
     plan::{Power, Repair, desired::Desired},
+    state::faults::Entry,
 };
 use stead_core::NodeName;
 use stead_machine::supervise;
 
-/// Changes nothing.
-pub(crate) async fn plan(cluster: &Cluster, desired: &Desired) -> Result<Vec<Repair>, ClusterError> {
+/// The parts of a plan that are applied before the planner runs, because it can observe only nodes that answer.
+pub(crate) struct Preliminaries {
+    repairs: Vec<Repair>,
+    halting: Halting,
+}
+
+impl Preliminaries {
+    /// Changes nothing.
+    pub(crate) async fn plan(cluster: &Cluster, desired: &Desired) -> Result<Self, ClusterError> {
+        let nodes = cluster.layout.existing_nodes()?.into_iter().collect();
+        Ok(Self {
+            repairs: find(cluster, desired).await?,
+            halting: Halting::observe(&cluster.layout, &nodes),
+        })
+    }
+
+    /// Returns the faults that have ended, and that a refused plan must reinstate.
+    pub(crate) async fn apply(
+        &self,
+        cluster: &LockedCluster,
+        events: &Events,
+    ) -> Result<Vec<Entry>, ClusterError> {
+        life_cycle::save_list(&cluster.layout).await?;
+        repair(cluster, &self.repairs, events).await?;
+        self.halting.end(&cluster.layout).await
+    }
+
+    /// Returns the whole plan.
+    pub(crate) fn before(self, rest: Plan) -> Plan {
+        Plan { repairs: self.repairs, ends_faults: self.halting.describe(), ..rest }
+    }
+}
+
+async fn find(cluster: &Cluster, desired: &Desired) -> Result<Vec<Repair>, ClusterError> {
     let mut repairs = Vec::new();
     let nodes = power::unfinished_stops(cluster)?;
     if !nodes.is_empty() {
@@ -33,11 +67,7 @@ pub(crate) async fn plan(cluster: &Cluster, desired: &Desired) -> Result<Vec<Rep
     Ok(repairs)
 }
 
-pub(crate) async fn apply(
-    cluster: &LockedCluster,
-    repairs: &[Repair],
-    events: &Events,
-) -> Result<(), ClusterError> {
+async fn repair(cluster: &LockedCluster, repairs: &[Repair], events: &Events) -> Result<(), ClusterError> {
     let layout = &cluster.layout;
     for repair in repairs {
         match repair {

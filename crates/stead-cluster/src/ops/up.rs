@@ -6,6 +6,7 @@ use crate::{
     cluster::UpGoal,
     damage,
     error::RequestError,
+    faults::life_cycle,
     plan::{Power, PowerGoal},
 };
 use std::time::Duration;
@@ -63,17 +64,17 @@ pub async fn up_with(
 
 /// Starts the cluster file's faults if they or the cluster have changed.
 pub async fn start_timeline(cluster: &LockedCluster, mut report: UpReport) -> Result<UpReport, ClusterError> {
-    let Cluster { host, layout, site } = &**cluster;
+    let Cluster { layout, site, .. } = &**cluster;
     let record = cluster.record()?;
     // A fault would interrupt the rotation, which starts the timeline at its end.
     if !site.controls(Capability::Network) || layout.dir().join(Layout::KEYS_ROTATING).exists() {
         return Ok(report);
     }
-    if host.faults.is_timeline_due(layout, &record, !report.plan.is_empty()) {
+    if life_cycle::is_timeline_due(layout, &record, !report.plan.is_empty()) {
         report.has_started_faults = !record.spec.faults.is_empty();
-        host.faults.start_timeline(cluster, &record).await?;
+        life_cycle::start_timeline(cluster, &record).await?;
     }
-    host.faults.follow_boots(layout).await;
+    life_cycle::follow_boots(layout).await;
     Ok(report)
 }
 

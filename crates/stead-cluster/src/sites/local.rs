@@ -5,11 +5,11 @@ use crate::{
     access::{client_env, node_dialer::NodeDialer, remote},
     apply::{execute, local::LocalCluster, machines, observe, prepare},
     cluster::{Agents, Capability, Outcome, Site, UpGoal, UpReport, UpRequest, WhenBusy},
+    faults::life_cycle,
     ops::{refusal, repair},
     plan::{Power, desired::Consent, observed::Observed},
     state::{faults::stopping_fault, identities},
 };
-use std::collections::BTreeSet;
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 use stead_agent::{Client, Dial};
 use stead_core::{ClusterName, EngineKind, NodeName};
@@ -121,12 +121,11 @@ async fn plan_up(
     let prepared = prepare::prepare(host, request, consent, events).await?;
     let desired = prepared.desired.clone();
     let record = prepared.record.clone();
-    let repairs = repair::plan(cluster, &desired).await?;
-    let ends_faults = host.faults.halting(layout, &BTreeSet::from_iter(layout.existing_nodes()?));
+    let preliminaries = repair::Preliminaries::plan(cluster, &desired).await?;
     let plan = execute::dry_run(&mut LocalCluster::new(cluster, prepared, events), &desired).await?;
     let starts_faults =
-        !record.spec.faults.is_empty() && host.faults.is_timeline_due(layout, &record, !plan.is_empty());
-    Ok(Plan { repairs, ends_faults, starts_faults, ..plan })
+        !record.spec.faults.is_empty() && life_cycle::is_timeline_due(layout, &record, !plan.is_empty());
+    Ok(preliminaries.before(Plan { starts_faults, ..plan }))
 }
 
 async fn up(cluster: &LockedCluster, goal: UpGoal<'_>, events: &Events) -> Result<UpReport, ClusterError> {
@@ -141,13 +140,8 @@ async fn up(cluster: &LockedCluster, goal: UpGoal<'_>, events: &Events) -> Resul
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
 
-    // The planner can observe only nodes that answer, so these parts of the plan are applied before it runs.
-    let repairs = repair::plan(cluster, &desired).await?;
-    host.faults.adopt(layout).await?;
-    repair::apply(cluster, &repairs, events).await?;
-    let nodes = BTreeSet::from_iter(layout.existing_nodes()?);
-    let ends_faults = host.faults.halting(layout, &nodes);
-    let resumed = host.faults.resume(layout, &nodes).await?;
+    let preliminaries = repair::Preliminaries::plan(cluster, &desired).await?;
+    let resumed = preliminaries.apply(cluster, events).await?;
 
     let mut target = LocalCluster::new(cluster, prepared, events);
     let state = refusal::Before::observe(layout, resumed)?;
@@ -158,9 +152,9 @@ async fn up(cluster: &LockedCluster, goal: UpGoal<'_>, events: &Events) -> Resul
         Box::pin(state.restore(cluster, events)).await?;
     }
     // A plan that has failed may also have rewired nodes.
-    let followed = host.faults.follow_links(layout, before).await;
+    let followed = life_cycle::follow_links(layout, before).await;
     let (plan, later) = plans?;
     followed?;
     target.downloads.send_credentials(host, &spec, events).await;
-    Ok(super::report(Plan { repairs, ends_faults, ..plan }, later, target.steps, began))
+    Ok(super::report(preliminaries.before(plan), later, target.steps, began))
 }

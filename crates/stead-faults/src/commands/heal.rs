@@ -4,8 +4,8 @@ use super::{Subject, check_network, invalid};
 use crate::{
     ListedFault,
     power::{Scope, settle},
-    store,
 };
+use stead_cluster::faults::store;
 use stead_cluster::{
     ClusterError, Events, Host, Layout,
     error::FaultProblem,

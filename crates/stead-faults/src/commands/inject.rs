@@ -2,10 +2,11 @@
 
 use super::{Subject, check_network, invalid};
 use crate::{
-    FaultState, ListedFault,
-    controller::{Controller, Failure},
-    listing,
+    FaultState, ListedFault, listing,
     power::{Scope, settle},
+};
+use stead_cluster::faults::{
+    controller::{Controller, Failure},
     store,
 };
 use stead_cluster::{

@@ -1,7 +1,7 @@
 //! `stead net fault`, which edits the faults that a link already has instead of adding one.
 
 use super::{Subject, invalid};
-use crate::store;
+use stead_cluster::faults::store;
 use stead_cluster::{
     ClusterError, Events, Host,
     error::RequestError,

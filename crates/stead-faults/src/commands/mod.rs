@@ -13,8 +13,8 @@ pub use link::{LinkChange, change_link};
 pub use recovery::await_engine;
 pub use triggers::{Firing, backend_of, stop_waiting, take_crash_points};
 
-use crate::{
-    power::{Scope, settle},
+use crate::power::{Scope, settle};
+use stead_cluster::faults::{
     store,
     timeline::{self, Cause},
 };

@@ -1,7 +1,8 @@
 //! What a scenario needs to know about triggered faults and crash points.
 
-use crate::{ListedFault, controller::Controller, request::request, store};
+use crate::ListedFault;
 use std::time::Duration;
+use stead_cluster::faults::{controller::Controller, request::request, store};
 use stead_cluster::{ClusterError, Host, access::remote, state::faults::now_us};
 use stead_core::{ClusterName, NodeName};
 use stead_spec::{

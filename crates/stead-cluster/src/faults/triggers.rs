@@ -1,12 +1,12 @@
 //! Asks the nodes whether the moments of triggered faults have come, and adds the faults that follow.
 
-use crate::{controller::Controller, request::request, store};
-use futures_util::future::join_all;
-use std::time::Duration;
-use stead_cluster::{
+use super::{controller::Controller, request::request, store};
+use crate::{
     ClusterError, Layout,
     state::faults::{Entry, FaultList, Firing, Seen, Stage, now_us, stopping_fault},
 };
+use futures_util::future::join_all;
+use std::time::Duration;
 use stead_spec::{
     agent::{FaultRequest, Fired},
     faults::{Fault, Reaction, Timing},
@@ -27,7 +27,7 @@ struct Report {
 
 impl Controller {
     /// Records the moments that have come. The faults with the IDs in `ending` stop waiting.
-    pub(crate) async fn follow_triggers(&self, ending: &[u64]) -> Result<(), ClusterError> {
+    pub async fn follow_triggers(&self, ending: &[u64]) -> Result<(), ClusterError> {
         let layout = &self.layout;
         let list = store::read(layout);
         let waiting = list.entries.iter().filter(|entry| is_waiting(layout, &list, entry));
@@ -46,7 +46,7 @@ impl Controller {
 }
 
 /// Returns the firing of the entry's current occurrence.
-pub(crate) fn firing_of<'a>(list: &'a FaultList, entry: &Entry) -> Option<&'a Firing> {
+pub fn firing_of<'a>(list: &'a FaultList, entry: &Entry) -> Option<&'a Firing> {
     let start_us = entry.applied.as_ref()?.start_us;
     list.firings.get(&entry.id).filter(|firing| firing.time_us >= start_us)
 }

@@ -1,16 +1,16 @@
 //! Converts a fault of a pod's traffic into the request that every node gets, and keeps partitions of pods current.
 
-use crate::{request::request, store};
-use futures_util::future::join_all;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-use stead_cluster::{
+use super::{request::request, store};
+use crate::{
     ClusterError, Layout,
     access::remote,
     error::FaultProblem,
     state::faults::{Entry, Seen, Stage, now_us, stopping_fault},
+};
+use futures_util::future::join_all;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
 };
 use stead_core::NodeName;
 use stead_spec::{
@@ -78,13 +78,13 @@ pub(crate) async fn undo_elsewhere(layout: &Layout, entry: &Entry) {
 
 /// Keeps the nodes' rules for pod partitions current.
 #[derive(Debug, Default)]
-pub(crate) struct Partitions {
+pub struct Partitions {
     /// The nodes that may still have rules, by the partition's name.
     sent: BTreeMap<String, Vec<NodeName>>,
 }
 
 impl Partitions {
-    pub(crate) fn need_refresh(&self, layout: &Layout) -> bool {
+    pub fn need_refresh(&self, layout: &Layout) -> bool {
         !self.sent.is_empty()
             || store::read(layout).entries.iter().any(|e| partition_name(&e.fault).is_some())
     }
@@ -92,7 +92,7 @@ impl Partitions {
     /// Sends the current addresses of separated pods, because a pod gets a new one when it starts again. Removes the
     /// rules of partitions that have ended, as one does without an undo when a pod's node boots. The caller must have the
     /// controller, so that no fault is injected or undone meanwhile.
-    pub(crate) async fn refresh(&mut self, layout: &Layout) {
+    pub async fn refresh(&mut self, layout: &Layout) {
         let mut current = BTreeSet::new();
         for entry in store::read(layout).entries {
             let (Some(name), Some(applied)) = (partition_name(&entry.fault), &entry.applied) else {

@@ -1,18 +1,18 @@
 //! Partitions a cluster on a remote. Its frames do not pass through this host, so each node must lose them itself.
 
-use crate::{
+use super::{
     controller::{Controller, Failure},
     network,
     request::request,
     store,
 };
-use futures_util::future::join_all;
-use std::net::IpAddr;
-use stead_cluster::{
+use crate::{
     ClusterError, Layout, Record,
     error::FaultProblem,
     state::faults::{FaultList, Seen, Silenced, now_us, stopping_fault},
 };
+use futures_util::future::join_all;
+use std::net::IpAddr;
 use stead_core::NodeName;
 use stead_spec::agent::FaultRequest;
 
@@ -21,7 +21,7 @@ const REFRESH_US: u64 = 5_000_000;
 
 impl Controller {
     /// Sends each node the neighbours that it must not reach, unless it has them.
-    pub(crate) async fn silence(&self) -> Result<Vec<Failure>, ClusterError> {
+    pub async fn silence(&self) -> Result<Vec<Failure>, ClusterError> {
         let spec = Record::require(&self.layout)?.spec;
         if spec.machine.remote.is_none() {
             return Ok(Vec::new());

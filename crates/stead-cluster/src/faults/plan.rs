@@ -1,18 +1,18 @@
 //! Decides which faults of nodes must be injected or undone now. Has no side effects.
 
-use stead_cluster::state::faults::{Applied, Entry, FaultList, Seen, Stage};
+use crate::state::faults::{Applied, Entry, FaultList, Seen, Stage};
 use stead_core::NodeName;
 use stead_spec::faults::Fault;
 
 /// A change to a node.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Step {
-    pub(crate) entry: Entry,
-    pub(crate) action: Action,
+pub struct Step {
+    pub entry: Entry,
+    pub action: Action,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
+pub enum Action {
     /// `start_us` identifies the occurrence of a fault that repeats.
     Inject {
         start_us: u64,
@@ -21,13 +21,13 @@ pub(crate) enum Action {
 }
 
 impl Step {
-    pub(crate) fn injects(&self) -> bool {
+    pub fn injects(&self) -> bool {
         matches!(self.action, Action::Inject { .. })
     }
 }
 
 /// Removes what has ended from the list, and returns the steps that are due.
-pub(crate) fn plan(list: &mut FaultList, now_us: u64, seen: impl Fn(&NodeName) -> Option<Seen>) -> Vec<Step> {
+pub fn plan(list: &mut FaultList, now_us: u64, seen: impl Fn(&NodeName) -> Option<Seen>) -> Vec<Step> {
     for entry in &mut list.entries {
         if entry.has_ended(&seen) {
             mark_over(entry, now_us);
@@ -136,8 +136,8 @@ fn has_rebooted(applied: &Applied, seen: impl Fn(&NodeName) -> Option<Seen>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::faults::Boot;
     use proptest::prelude::*;
-    use stead_cluster::state::faults::Boot;
     use stead_spec::faults::Timing;
 
     /// One node, and the faults that are really in effect on it.

@@ -1,129 +1,82 @@
 //! Keeps the faults consistent while the life cycle starts, stops and rewires nodes.
 
-use crate::{
+use super::{
     controller::{Controller, Failure},
     network,
     plan::Step,
     store,
     timeline::{self, Cause},
 };
-use futures_util::future::LocalBoxFuture;
-use std::collections::BTreeSet;
-use stead_cluster::{
-    Cluster, ClusterError, Events, FaultHooks, Layout, Record,
+use crate::{
+    Cluster, ClusterError, Events, Layout, Record,
     error::{FaultProblem, chain},
     state::faults::{Applied, Boot, Entry, FaultList, Seen, Stage, now_us},
 };
+use std::collections::BTreeSet;
 use stead_cluster_file::Topology;
 use stead_core::NodeName;
 use stead_machine::supervise;
 use stead_spec::faults::{Fault, Process, Timing};
 
-/// The value of [`stead_cluster::Host::faults`].
+/// The current pauses of some nodes and the faults of their services. An operation that needs the nodes to run plans to
+/// end them first.
 #[derive(Debug)]
-pub struct Hooks;
+pub(crate) struct Halting(Vec<Entry>);
 
-impl FaultHooks for Hooks {
-    fn halting(&self, layout: &Layout, nodes: &BTreeSet<NodeName>) -> Vec<String> {
-        halting(layout, nodes).iter().map(|entry| entry.fault.to_string()).collect()
+impl Halting {
+    pub(crate) fn observe(layout: &Layout, nodes: &BTreeSet<NodeName>) -> Self {
+        let mut entries = store::read(layout).entries;
+        entries.retain(|entry| {
+            let fault = &entry.fault;
+            let halts = is_pause(entry) || matches!(fault.process(), Some(Process::Service(_)));
+            let is_selected = fault.node().is_some_and(|node| nodes.contains(node));
+            halts && is_selected && entry.applied.is_some() && !entry.is_momentary()
+        });
+        Self(entries)
     }
 
-    fn resume<'a>(
-        &self,
-        layout: &'a Layout,
-        nodes: &'a BTreeSet<NodeName>,
-    ) -> LocalBoxFuture<'a, Result<Vec<Entry>, ClusterError>> {
-        Box::pin(resume(layout, nodes))
+    /// Returns the value of [`crate::Plan::ends_faults`].
+    pub(crate) fn describe(&self) -> Vec<String> {
+        self.0.iter().map(|entry| entry.fault.to_string()).collect()
     }
 
-    fn reinstate<'a>(
-        &self,
-        layout: &'a Layout,
-        ended: Vec<Entry>,
-    ) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
-        Box::pin(reinstate(layout, ended))
-    }
-
-    fn adopt<'a>(&self, layout: &'a Layout) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
-        Box::pin(async move {
-            if layout.faults().exists() || store::read(layout).entries.is_empty() {
-                return Ok(());
-            }
-            store::record(layout, |_| ()).await
-        })
-    }
-
-    fn follow_links<'a>(
-        &self,
-        layout: &'a Layout,
-        before: Option<Record>,
-    ) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
-        Box::pin(follow_links(layout, before))
-    }
-
-    fn follow_boots<'a>(&self, layout: &'a Layout) -> LocalBoxFuture<'a, ()> {
-        Box::pin(follow_boots(layout))
-    }
-
-    fn is_timeline_due(&self, layout: &Layout, record: &Record, has_changed: bool) -> bool {
-        let rules = &record.spec.faults;
-        store::read(layout).timeline != *rules || (has_changed && !rules.is_empty())
-    }
-
-    fn start_timeline<'a>(
-        &self,
-        cluster: &'a Cluster,
-        record: &'a Record,
-    ) -> LocalBoxFuture<'a, Result<(), ClusterError>> {
-        Box::pin(async move {
-            match timeline::start(cluster, record, Cause::Change).await?.error {
-                Some(reason) => Err(FaultProblem::Network(reason).into()),
-                None => Ok(()),
-            }
-        })
-    }
-
-    fn record_power_cut<'a>(
-        &self,
-        layout: &'a Layout,
-        nodes: &'a BTreeSet<NodeName>,
-    ) -> LocalBoxFuture<'a, ()> {
-        Box::pin(record_power_cut(layout, nodes))
-    }
-
-    fn end_for_shutdown<'a>(
-        &self,
-        layout: &'a Layout,
-        is_clean: bool,
-        events: &'a Events,
-    ) -> LocalBoxFuture<'a, ()> {
-        Box::pin(async move {
-            // Every fault of a node ends with its machine in any case, so an error is only a warning.
-            for error in Failure::errors_of(end_for_shutdown(layout, is_clean).await) {
-                events.warning(format!("cannot heal a fault before the shutdown: {}", chain(&error)));
-            }
-        })
+    /// Returns the faults that will not recur, for [`reinstate`].
+    pub(crate) async fn end(&self, layout: &Layout) -> Result<Vec<Entry>, ClusterError> {
+        // A repair may have stopped a node since, which has ended its faults.
+        let nodes = self.0.iter().filter_map(|entry| entry.fault.node().cloned()).collect();
+        let Self(mut remaining) = Self::observe(layout, &nodes);
+        remaining.retain(|entry| self.0.iter().any(|planned| planned.id == entry.id));
+        end_halting(layout, remaining).await
     }
 }
 
-/// Returns the current pauses of the nodes, and the faults of their services.
-fn halting(layout: &Layout, nodes: &BTreeSet<NodeName>) -> Vec<Entry> {
-    let mut entries = store::read(layout).entries;
-    entries.retain(|entry| {
-        let fault = &entry.fault;
-        let halts = is_pause(entry) || matches!(fault.process(), Some(Process::Service(_)));
-        let is_selected = fault.node().is_some_and(|node| nodes.contains(node));
-        halts && is_selected && entry.applied.is_some() && !entry.is_momentary()
-    });
-    entries
+/// Saves the list if it is only derived, while the record still has the rules that it came from.
+pub(crate) async fn save_list(layout: &Layout) -> Result<(), ClusterError> {
+    if layout.faults().exists() || store::read(layout).entries.is_empty() {
+        return Ok(());
+    }
+    store::record(layout, |_| ()).await
+}
+
+/// Returns whether `up` must start the cluster file's timeline, given whether it changes the cluster.
+pub(crate) fn is_timeline_due(layout: &Layout, record: &Record, has_changed: bool) -> bool {
+    let rules = &record.spec.faults;
+    store::read(layout).timeline != *rules || (has_changed && !rules.is_empty())
+}
+
+/// Starts that timeline, in place of the one that is running.
+pub(crate) async fn start_timeline(cluster: &Cluster, record: &Record) -> Result<(), ClusterError> {
+    match timeline::start(cluster, record, Cause::Change).await?.error {
+        Some(reason) => Err(FaultProblem::Network(reason).into()),
+        None => Ok(()),
+    }
 }
 
 fn is_pause(entry: &Entry) -> bool {
     matches!(entry.fault, Fault::Pause { .. })
 }
 
-async fn resume(layout: &Layout, nodes: &BTreeSet<NodeName>) -> Result<Vec<Entry>, ClusterError> {
-    let mut ended = halting(layout, nodes);
+async fn end_halting(layout: &Layout, mut ended: Vec<Entry>) -> Result<Vec<Entry>, ClusterError> {
     if ended.is_empty() {
         return Ok(ended);
     }
@@ -144,7 +97,8 @@ async fn resume(layout: &Layout, nodes: &BTreeSet<NodeName>) -> Result<Vec<Entry
     Ok(ended)
 }
 
-async fn reinstate(layout: &Layout, ended: Vec<Entry>) -> Result<(), ClusterError> {
+/// Undoes [`Halting::end`] for an operation that was refused.
+pub(crate) async fn reinstate(layout: &Layout, ended: Vec<Entry>) -> Result<(), ClusterError> {
     if ended.is_empty() {
         return Ok(());
     }
@@ -160,7 +114,8 @@ async fn reinstate(layout: &Layout, ended: Vec<Entry>) -> Result<(), ClusterErro
     Failure::all(failures)
 }
 
-async fn follow_links(layout: &Layout, before: Option<Record>) -> Result<(), ClusterError> {
+/// Moves the faults and the cables to the devices that carry their links, after `up` may have changed them.
+pub(crate) async fn follow_links(layout: &Layout, before: Option<Record>) -> Result<(), ClusterError> {
     let has_faults = layout.faults().exists() || !store::read(layout).entries.is_empty();
     // A cable's ends must lose their carrier together even without a fault, so the supervisor needs their devices too.
     if !has_faults && !has_cables(layout) {
@@ -185,7 +140,9 @@ fn topology_of(record: Option<Record>) -> Option<Topology> {
     store::topology(&record?.spec).ok()
 }
 
-async fn follow_boots(layout: &Layout) {
+/// Ends the faults that a boot has ended, and injects those that outlast it, before a command that has started nodes
+/// returns. The network's supervisor would do the same a moment later, and retries what fails.
+pub(crate) async fn follow_boots(layout: &Layout) {
     let Some(list) = FaultList::read(layout) else { return };
     if list.entries.iter().any(|entry| is_affected_by_boot(layout, entry))
         && let Ok(controller) = Controller::open(layout).await
@@ -201,7 +158,8 @@ fn is_affected_by_boot(layout: &Layout, entry: &Entry) -> bool {
     !entry.fault.is_in_network()
 }
 
-async fn record_power_cut(layout: &Layout, nodes: &BTreeSet<NodeName>) {
+/// Lists a power cut that a command is about to cause, so that `heal` starts the nodes again.
+pub(crate) async fn record_power_cut(layout: &Layout, nodes: &BTreeSet<NodeName>) {
     let running = nodes.iter().filter(|node| supervise::observe(&layout.node(node)).is_some());
     let boots: Vec<(NodeName, Boot)> =
         running.filter_map(|node| Some((node.clone(), Seen::read(layout, node)?.boot))).collect();
@@ -224,7 +182,16 @@ async fn record_power_cut(layout: &Layout, nodes: &BTreeSet<NodeName>) {
     let _ = recorded.await;
 }
 
-async fn end_for_shutdown(layout: &Layout, is_clean: bool) -> Result<Vec<Failure>, ClusterError> {
+/// Ends the faults of the nodes before the cluster is taken down, and starts no node. The links keep their faults.
+/// Without `is_clean`, only the faults that would slow down a kill are undone.
+pub(crate) async fn end_for_shutdown(layout: &Layout, is_clean: bool, events: &Events) {
+    // Every fault of a node ends with its machine in any case, so an error is only a warning.
+    for error in Failure::errors_of(heal_nodes(layout, is_clean).await) {
+        events.warning(format!("cannot heal a fault before the shutdown: {}", chain(&error)));
+    }
+}
+
+async fn heal_nodes(layout: &Layout, is_clean: bool) -> Result<Vec<Failure>, ClusterError> {
     if store::read(layout).entries.iter().all(|entry| entry.fault.is_in_network()) {
         return Ok(Vec::new());
     }

@@ -1,9 +1,7 @@
 //! Injects or undoes one fault of a running node, through its backend or its agent. Every operation can be repeated.
 
-use crate::{gate::Gate, plan::Step, pods, request::request};
-use futures_util::future::join_all;
-use std::time::Duration;
-use stead_cluster::{
+use super::{gate::Gate, plan::Step, pods, request::request};
+use crate::{
     ClusterError, Layout,
     access::remote,
     apply::machines::power_cut,
@@ -13,6 +11,8 @@ use stead_cluster::{
         identities,
     },
 };
+use futures_util::future::join_all;
+use std::time::Duration;
 use stead_core::NodeName;
 use stead_machine::{
     StoredMachine,
@@ -92,7 +92,7 @@ pub(crate) fn needs_agent(entry: &Entry) -> bool {
 }
 
 /// Saves the part of a node's unsynced writes that its power cut keeps, unless the cut has begun.
-pub(crate) async fn write_back(layout: &Layout, step: &Step) -> Result<(), ClusterError> {
+pub async fn write_back(layout: &Layout, step: &Step) -> Result<(), ClusterError> {
     let Fault::PowerCut { node, kept_percent: Some(percent) } = &step.entry.fault else { return Ok(()) };
     if Seen::read(layout, node).is_none_or(|seen| seen.pid.is_none()) {
         return Ok(());
@@ -132,7 +132,7 @@ async fn await_agent(layout: &Layout, node: &NodeName) -> Result<(), ClusterErro
 }
 
 /// Performs a step, and returns the nodes that have its target. Only a step that [`needs_agent`] may have a gate.
-pub(crate) async fn perform(layout: &Layout, step: &Step, gate: Option<Gate>) -> Performed {
+pub async fn perform(layout: &Layout, step: &Step, gate: Option<Gate>) -> Performed {
     let fault = &step.entry.fault;
     let means = match (fault, means(&step.entry, step.injects())) {
         (Fault::PodTraffic { pod, effect }, _) if step.injects() => {

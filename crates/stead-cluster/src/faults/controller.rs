@@ -1,17 +1,17 @@
 //! Brings the nodes in line with the list of faults. Commands and the network's supervisor take turns at this.
 
-use crate::{
+use super::{
     perform::{self, Performed},
     plan::{self, Action, Step},
     store,
 };
-use futures_util::future::join_all;
-use std::{collections::BTreeMap, time::Duration};
-use stead_cluster::{
+use crate::{
     ClusterError, Layout,
     error::{FaultProblem, chain},
     state::faults::{Applied, Boot, Entry, FaultList, Seen, Stage, now_us},
 };
+use futures_util::future::join_all;
+use std::{collections::BTreeMap, time::Duration};
 use stead_core::NodeName;
 use stead_files::Lock;
 use stead_os::poll::Poller;
@@ -22,15 +22,15 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(90);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An error that leaves the other faults unaffected.
-pub(crate) struct Failure {
+pub struct Failure {
     /// The faults that it concerns. Without any, it may concern all.
-    pub(crate) ids: Vec<u64>,
-    pub(crate) error: ClusterError,
+    pub ids: Vec<u64>,
+    pub error: ClusterError,
 }
 
 /// The right to inject and undo the faults of a cluster's nodes.
-pub(crate) struct Controller {
-    pub(crate) layout: Layout,
+pub struct Controller {
+    pub layout: Layout,
     _lock: Lock,
 }
 
@@ -51,11 +51,11 @@ enum Turn {
 }
 
 impl Failure {
-    pub(crate) fn all(failures: Vec<Self>) -> Result<(), ClusterError> {
+    pub fn all(failures: Vec<Self>) -> Result<(), ClusterError> {
         ClusterError::all(Self::errors_of(Ok(failures)))
     }
 
-    pub(crate) fn errors_of(result: Result<Vec<Self>, ClusterError>) -> Vec<ClusterError> {
+    pub fn errors_of(result: Result<Vec<Self>, ClusterError>) -> Vec<ClusterError> {
         match result {
             Ok(failures) => failures.into_iter().map(|failure| failure.error).collect(),
             Err(error) => vec![error],
@@ -74,7 +74,7 @@ impl Turn {
 }
 
 impl Controller {
-    pub(crate) async fn open(layout: &Layout) -> Result<Self, ClusterError> {
+    pub async fn open(layout: &Layout) -> Result<Self, ClusterError> {
         let path = layout.faults().with_extension("busy.lock");
         let poller = Poller::new(LOCK_TIMEOUT, LOCK_POLL_INTERVAL);
         loop {
@@ -87,7 +87,7 @@ impl Controller {
     }
 
     /// Performs the selected steps that are due, except those that change a node's power.
-    pub(crate) async fn perform_due(
+    pub async fn perform_due(
         &self,
         is_selected: impl Fn(&Step) -> bool + Send + 'static,
     ) -> Result<Vec<Failure>, ClusterError> {
@@ -102,7 +102,7 @@ impl Controller {
     }
 
     /// Returns the selected steps that are due, after recording that they have begun.
-    pub(crate) async fn begin(
+    pub async fn begin(
         &self,
         is_selected: impl Fn(&Step) -> bool + Send + 'static,
     ) -> Result<Vec<Step>, ClusterError> {
@@ -130,7 +130,7 @@ impl Controller {
     }
 
     /// Records the result of each step, and returns the failures.
-    pub(crate) async fn record(
+    pub async fn record(
         &self,
         steps: &[&Step],
         results: Vec<Performed>,
@@ -148,7 +148,7 @@ impl Controller {
     }
 
     /// Like [`Self::record`], for steps that were performed in one operation.
-    pub(crate) async fn record_together(
+    pub async fn record_together(
         &self,
         steps: &[Step],
         result: Result<(), ClusterError>,

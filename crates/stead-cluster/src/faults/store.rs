@@ -1,7 +1,7 @@
 //! Changes the list of faults under its lock, and passes the network's part on to the network's supervisor.
 
-use crate::network;
-use stead_cluster::{
+use super::network;
+use crate::{
     ClusterError, Layout, Record,
     blocking::blocking,
     error::RequestError,
@@ -13,19 +13,11 @@ use stead_files::{Durability, Lock};
 use stead_machine::supervise;
 use stead_network::faults::{self, WiresState};
 
-/// Returns the list, which an earlier release kept in the network's schedule.
-pub(crate) fn read(layout: &Layout) -> FaultList {
-    FaultList::read(layout).unwrap_or_else(|| {
-        let mut list = network::import(faults::schedule(&layout.network()));
-        if list.entries.iter().any(|entry| entry.is_from_file) {
-            list.timeline =
-                Record::load(layout).ok().flatten().map(|record| record.spec.faults).unwrap_or_default();
-        }
-        list
-    })
+pub fn read(layout: &Layout) -> FaultList {
+    FaultList::read(layout).unwrap_or_else(|| crate::migrate::fault_list(layout))
 }
 
-pub(crate) fn topology(spec: &ClusterSpec) -> Result<Topology, ClusterError> {
+pub fn topology(spec: &ClusterSpec) -> Result<Topology, ClusterError> {
     Topology::from_spec(spec).map_err(|KeyError { key, reason }| RequestError::Key { key, reason }.into())
 }
 
@@ -105,15 +97,15 @@ pub(crate) async fn update<T: Send + 'static>(
     .await?
 }
 
-pub(crate) struct Edited<T> {
+pub struct Edited<T> {
     /// What the change has returned.
-    pub(crate) value: T,
+    pub value: T,
     /// The faults of the links afterwards.
-    pub(crate) wires: WiresState,
+    pub wires: WiresState,
 }
 
 /// Changes the list, and applies the network's faults in any case.
-pub(crate) async fn edit<T: Send + 'static>(
+pub async fn edit<T: Send + 'static>(
     layout: &Layout,
     change: impl FnOnce(&mut FaultList) -> T + Send + 'static,
 ) -> Result<Edited<T>, ClusterError> {
@@ -144,7 +136,7 @@ pub(crate) async fn confirm_network(layout: &Layout) -> Result<(), ClusterError>
 }
 
 /// Changes only the list, which works whatever the state of the network.
-pub(crate) async fn record(
+pub async fn record(
     layout: &Layout,
     change: impl FnOnce(&mut FaultList) + Send + 'static,
 ) -> Result<(), ClusterError> {
@@ -158,6 +150,6 @@ pub(crate) async fn record(
 }
 
 /// Lets the network's supervisor take over the faults that start or end later.
-pub(crate) fn wake_supervisor(layout: &Layout) {
+pub fn wake_supervisor(layout: &Layout) {
     faults::wake(&layout.network());
 }

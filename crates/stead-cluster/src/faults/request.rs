@@ -1,8 +1,8 @@
 //! Sends a fault to a node's agent.
 
-use crate::gate::Gate;
+use super::gate::Gate;
+use crate::{ClusterError, Layout, access::remote, state::identities};
 use std::time::Duration;
-use stead_cluster::{ClusterError, Layout, access::remote, state::identities};
 use stead_core::NodeName;
 use stead_spec::agent::{FaultOutcome, FaultRequest};
 use tokio::time::timeout;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// With a gate, it connects first, and sends the request when the gate opens.
-pub(crate) async fn request(
+pub async fn request(
     layout: &Layout,
     node: &NodeName,
     request: &FaultRequest,

@@ -1,17 +1,17 @@
 //! Starts the faults of nodes that have a common start, as close together as possible.
 
-use crate::{
+use super::{
     controller::{Controller, Failure},
     gate::Gate,
     perform::{self, Performed, needs_agent, perform},
     plan::Step,
     store,
 };
-use futures_util::future::join_all;
-use stead_cluster::{
+use crate::{
     ClusterError, Layout,
     state::faults::{Entry, stopping_fault},
 };
+use futures_util::future::join_all;
 use stead_spec::faults::Fault;
 use tokio::task::{spawn_blocking, yield_now};
 
@@ -30,7 +30,7 @@ impl Controller {
     /// Prepares the faults that start at `start_us`, waits until then, and starts them. It only stops the nodes that
     /// lose their power, so the caller must perform the due steps afterwards. That also retries the faults that have
     /// failed, except those whose failures are returned.
-    pub(crate) async fn start_together(&self, start_us: u64) -> Result<Vec<Failure>, ClusterError> {
+    pub async fn start_together(&self, start_us: u64) -> Result<Vec<Failure>, ClusterError> {
         let mut starting = store::read(&self.layout).entries;
         starting.retain(|entry| entry.wanted(start_us) == Some(start_us));
         let mut at_once = Vec::new();

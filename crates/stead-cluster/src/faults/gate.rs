@@ -1,12 +1,12 @@
 //! Makes the steps of faults that start at the same time wait for each other.
 
+use crate::state::faults::now_us;
 use std::time::Duration;
-use stead_cluster::state::faults::now_us;
 use tokio::{sync::watch, time::sleep};
 
 /// A step's share in a gate, which opens once its time has come and all clones have been passed or dropped.
 #[derive(Debug, Clone)]
-pub(crate) struct Gate {
+pub struct Gate {
     opens_us: u64,
     all: watch::Sender<()>,
     preparing: watch::Receiver<()>,

@@ -1,7 +1,7 @@
 //! Adds the faults of the cluster file to the list.
 
-use crate::store;
-use stead_cluster::{
+use super::store;
+use crate::{
     Cluster, ClusterError, Layout, Record, access::remote, error::RequestError, state::faults::now_us,
 };
 use stead_cluster_file::{Targets, Topology};
@@ -11,7 +11,7 @@ use stead_spec::faults::{Fault, Reaction};
 
 /// Why a timeline starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub enum Cause {
     /// `stead net play`.
     Request,
     /// `up` has changed the cluster. A timeline that has run before then repeats no fault that destroys data, because
@@ -20,7 +20,7 @@ pub(crate) enum Cause {
 }
 
 /// Returns what faults can name in a cluster, with the engine and the backends that it really has.
-pub(crate) fn targets<'a>(layout: &Layout, record: &Record, topology: &'a Topology) -> Targets<'a> {
+pub fn targets<'a>(layout: &Layout, record: &Record, topology: &'a Topology) -> Targets<'a> {
     let mut targets = Targets::new(&record.spec, topology);
     targets.engine = Some(record.engine);
     targets.set_backends(|node| remote::machine(layout, node).ok().map(|machine| machine.backend));
@@ -28,11 +28,7 @@ pub(crate) fn targets<'a>(layout: &Layout, record: &Record, topology: &'a Topolo
 }
 
 /// Starts the timeline, in place of the one that is running.
-pub(crate) async fn start(
-    cluster: &Cluster,
-    record: &Record,
-    cause: Cause,
-) -> Result<WiresState, ClusterError> {
+pub async fn start(cluster: &Cluster, record: &Record, cause: Cause) -> Result<WiresState, ClusterError> {
     let layout = &cluster.layout;
     let topology = store::topology(&record.spec)?;
     let rules = record.spec.faults.clone();
