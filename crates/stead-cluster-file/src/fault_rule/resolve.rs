@@ -2,7 +2,7 @@
 
 use super::{
     CallEffect, FaultRule, Trigger, fail,
-    typed::{Action, DiskEffect, LinkEffect, LinkName, NodeEffect, ProcessEffect, Rule, Target},
+    typed::{Action, LinkEffect, LinkName, NodeEffect, ProcessEffect, Rule, Target},
 };
 use crate::{ClusterSpec, ResolvedNode, topology::Topology};
 use std::collections::BTreeSet;
@@ -59,7 +59,8 @@ impl<'a> Targets<'a> {
                 self.select(nodes)?.map(|node| of_node(node.name.clone(), *effect)).collect()
             }
             Action::Disk { nodes, disk, effect } => {
-                self.select(nodes)?.map(|node| of_disk(node, disk, *effect)).collect::<Resolved<_>>()?
+                let of_disk = |node: &ResolvedNode| Ok(effect.on(node.name.clone(), serial(node, disk)?));
+                self.select(nodes)?.map(of_disk).collect::<Resolved<_>>()?
             }
             Action::File { nodes, file, damage } => {
                 let of_node = |node: &ResolvedNode| Fault::Damage {
@@ -239,9 +240,6 @@ impl<'a> Targets<'a> {
             Fault::Link { faults, .. } if faults.no_carrier && !backend.supports_carrier_loss() => {
                 format!("the {backend} backend cannot remove a carrier; use `down`")
             }
-            Fault::Clock { .. } if !backend.has_kernel() => {
-                format!("{} shares the clock of its host's kernel; use `backend: qemu`", node.name)
-            }
             Fault::Lose { .. } if self.is_remote => {
                 "a node's volumes on a remote cannot be set aside; use a power cut".to_owned()
             }
@@ -254,10 +252,7 @@ impl<'a> Targets<'a> {
             _ if self.is_remote && (fault.disk().is_some() || matches!(fault, Fault::Damage { .. })) => {
                 "disks on a remote are directories in a pool that other instances share".to_owned()
             }
-            Fault::FailingDisk { .. } if !backend.supports_disk_errors() => {
-                format!("the {backend} backend cannot make a disk fail; use `backend: qemu`")
-            }
-            _ => return None,
+            _ => return fault.in_table()?.obstacle(backend),
         })
     }
 }
@@ -278,19 +273,8 @@ fn of_node(node: NodeName, effect: NodeEffect) -> Fault {
         NodeEffect::PowerCut { kept_percent } => Fault::PowerCut { node, kept_percent },
         NodeEffect::Lose => Fault::Lose { node },
         NodeEffect::Pause => Fault::Pause { node },
-        NodeEffect::Cpu { percent } => Fault::Cpu { node, percent },
-        NodeEffect::Clock { offset_us } => Fault::Clock { node, offset_us },
+        NodeEffect::InTable(chosen) => chosen.on(node, String::new()),
     }
-}
-
-fn of_disk(node: &ResolvedNode, name: &str, effect: DiskEffect) -> Resolved<Fault> {
-    let disk = serial(node, name)?;
-    let node = node.name.clone();
-    Ok(match effect {
-        DiskEffect::Slow { iops } => Fault::SlowDisk { node, disk, iops },
-        DiskEffect::Full => Fault::FullDisk { node, disk },
-        DiskEffect::Errors => Fault::FailingDisk { node, disk },
-    })
 }
 
 /// A typed rule has the node and the trigger that its effect needs.

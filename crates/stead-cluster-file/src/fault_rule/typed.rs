@@ -7,7 +7,7 @@ use super::{CallEffect, FaultRule, Trigger, fail};
 use std::{fmt, mem::take};
 use stead_core::{KeyError, names::NodeName};
 use stead_spec::{
-    faults::{Damage, Faults, FilePattern, PodEffect, Process, Time, Timing, WireFaults},
+    faults::{Damage, Faults, FilePattern, PodEffect, Process, Time, Timing, WireFaults, kinds::Chosen},
     node::AGENT_PORT,
 };
 
@@ -45,7 +45,7 @@ pub enum Action {
     Disk {
         nodes: Vec<NodeName>,
         disk: String,
-        effect: DiskEffect,
+        effect: Chosen,
     },
     File {
         nodes: Vec<NodeName>,
@@ -94,15 +94,7 @@ pub enum NodeEffect {
     PowerCut { kept_percent: Option<f64> },
     Lose,
     Pause,
-    Cpu { percent: f64 },
-    Clock { offset_us: i64 },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskEffect {
-    Slow { iops: u32 },
-    Full,
-    Errors,
+    InTable(Chosen),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -498,33 +490,24 @@ fn node_effect(mut keys: FaultRule) -> Result<(&'static str, NodeEffect), KeyErr
     if kept_percent.is_some() && !keys.power_cut {
         return fail("keep_unsynced", "`keep_unsynced` requires `power_cut`");
     }
-    let choices = [
+    let mut choices = vec![
         ("power_cut", take(&mut keys.power_cut).then_some(NodeEffect::PowerCut { kept_percent })),
         ("lose", take(&mut keys.lose).then_some(NodeEffect::Lose)),
         ("pause", take(&mut keys.pause).then_some(NodeEffect::Pause)),
-        ("cpu", keys.cpu.take().map(|share| NodeEffect::Cpu { percent: share.0 })),
-        ("clock", keys.clock.take().map(|offset| NodeEffect::Clock { offset_us: offset.0 })),
     ];
-    match only(&choices, &keys, "node")? {
-        (key, NodeEffect::Cpu { percent }) if percent < 1.0 => {
-            fail(key, format!("{percent}% is not between 1% and 100%"))
-        }
-        (key, NodeEffect::Clock { offset_us: 0 }) => fail(key, "the shift must not be 0"),
-        valid => Ok(valid),
+    let in_table = keys.take_chosen(false).into_iter();
+    choices.extend(in_table.map(|(key, chosen)| (key, chosen.map(NodeEffect::InTable))));
+    let (key, effect) = only(&choices, &keys, "node")?;
+    if let NodeEffect::InTable(chosen) = effect {
+        chosen.check().or_else(|reason| fail(key, reason))?;
     }
+    Ok((key, effect))
 }
 
-fn disk_effect(mut keys: FaultRule) -> Result<(&'static str, DiskEffect), KeyError> {
-    let choices = [
-        ("iops", keys.iops.take().map(|iops| DiskEffect::Slow { iops })),
-        ("full", take(&mut keys.full).then_some(DiskEffect::Full)),
-        ("errors", take(&mut keys.errors).then_some(DiskEffect::Errors)),
-    ];
-    match only(&choices, &keys, "disk")? {
-        // cgroup v2 rejects a limit of 1.
-        (key, DiskEffect::Slow { iops: 0 | 1 }) => fail(key, "`iops` must be at least 2"),
-        valid => Ok(valid),
-    }
+fn disk_effect(mut keys: FaultRule) -> Result<(&'static str, Chosen), KeyError> {
+    let (key, chosen) = only(&keys.take_chosen(true), &keys, "disk")?;
+    chosen.check().or_else(|reason| fail(key, reason))?;
+    Ok((key, chosen))
 }
 
 fn damage(mut keys: FaultRule) -> Result<(&'static str, Damage), KeyError> {

@@ -2,9 +2,7 @@
 
 use super::{
     controller::{Controller, Failure},
-    network,
-    plan::Step,
-    store,
+    network, store,
     timeline::{self, Cause},
 };
 use crate::{
@@ -202,9 +200,5 @@ async fn heal_nodes(layout: &Layout, is_clean: bool) -> Result<Vec<Failure>, Clu
     })
     .await?;
     let controller = Controller::open(layout).await?;
-    controller.perform_due(move |step| is_clean || slows_a_kill(step)).await
-}
-
-fn slows_a_kill(step: &Step) -> bool {
-    matches!(step.entry.fault, Fault::Cpu { .. } | Fault::SlowDisk { .. })
+    controller.perform_due(move |step| is_clean || step.entry.fault.slows_machine()).await
 }

@@ -16,9 +16,12 @@ use std::time::Duration;
 use stead_core::NodeName;
 use stead_machine::{
     StoredMachine,
-    backend::faults::{self, Brake, Setting},
+    backend::faults::{self, Brake},
 };
-use stead_spec::{agent::FaultRequest, faults::Fault};
+use stead_spec::{
+    agent::FaultRequest,
+    faults::{Fault, Means, Setting},
+};
 use tokio::time::{sleep, timeout};
 
 /// Longer than the interval at which a supervisor polls its remote.
@@ -26,12 +29,6 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of a step: the nodes that have its target.
 pub(crate) type Performed = Result<Vec<NodeName>, ClusterError>;
-
-/// How a fault reaches its node.
-enum Means<'a> {
-    Backend(Setting<'a>),
-    Agent(FaultRequest),
-}
 
 /// A running node that may have a step's target.
 struct Recipient {
@@ -46,13 +43,6 @@ fn means(entry: &Entry, on: bool) -> Option<Means<'_>> {
     let hold = entry.timing.lasts_us.is_some();
     Some(match &entry.fault {
         Fault::Pause { .. } => Means::Backend(Setting::Paused(on)),
-        Fault::Cpu { percent, .. } => Means::Backend(Setting::CpuLimit(on.then_some(*percent))),
-        Fault::SlowDisk { disk, iops, .. } => Means::Backend(Setting::DiskLimit(disk, on.then_some(*iops))),
-        Fault::FailingDisk { disk, .. } => Means::Backend(Setting::DiskFails(disk, on)),
-        Fault::FullDisk { disk, .. } => Means::Agent(FaultRequest::Fill { disk: disk.clone(), full: on }),
-        Fault::Clock { offset_us, .. } => {
-            Means::Agent(FaultRequest::Clock { offset_us: if on { *offset_us } else { 0 } })
-        }
         Fault::KillProcess { process, .. } => Means::Agent(match process.clone() {
             process if on => FaultRequest::Kill { process, hold },
             process => FaultRequest::Release { process },
@@ -84,6 +74,7 @@ fn means(entry: &Entry, on: bool) -> Option<Means<'_>> {
         | Fault::Partition { .. }
         | Fault::PowerCut { .. }
         | Fault::Lose { .. } => return None,
+        fault => fault.in_table()?.means(on),
     })
 }
 

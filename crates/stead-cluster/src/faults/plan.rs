@@ -139,6 +139,7 @@ mod tests {
     use crate::state::faults::Boot;
     use proptest::prelude::*;
     use stead_spec::faults::Timing;
+    use stead_spec::faults::kinds::Cpu;
 
     /// One node, and the faults that are really in effect on it.
     #[derive(Default)]
@@ -178,7 +179,7 @@ mod tests {
                     }
                     (Fault::PowerCut { .. }, false) if self.is_off => self.boot(),
                     (Fault::Pause { .. }, injects) => self.is_paused = injects && !self.is_off,
-                    (Fault::Cpu { percent, .. }, injects) => {
+                    (Fault::Cpu(Cpu { percent, .. }), injects) => {
                         self.cpu = (injects && !self.is_off).then_some(*percent)
                     }
                     _ => {}
@@ -207,7 +208,7 @@ mod tests {
     }
 
     fn cpu(percent: f64) -> Fault {
-        Fault::Cpu { node: node(), percent }
+        Fault::Cpu(Cpu { node: node(), percent })
     }
 
     #[test]

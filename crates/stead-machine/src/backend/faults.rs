@@ -5,18 +5,8 @@ pub use super::fault_control::Brake;
 
 use super::{driver, fault_control::OnFrozen};
 use crate::{Machine, MachineError, machine::Drive};
+use stead_spec::faults::Setting;
 use stead_supervisor::{daemon, daemon::StopMode};
-
-/// A setting of a running machine. `None` and `false` restore its normal state.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Setting<'a> {
-    Paused(bool),
-    /// A percentage of one CPU.
-    CpuLimit(Option<f64>),
-    /// The operations per second of the disk with this serial number.
-    DiskLimit(&'a str, Option<u32>),
-    DiskFails(&'a str, bool),
-}
 
 fn disk<'a>(machine: &'a Machine, serial: &str) -> Result<&'a Drive, MachineError> {
     let no_disk = || MachineError::NoDisk { name: machine.name.clone(), serial: serial.to_owned() };

@@ -6,6 +6,7 @@ mod random;
 
 pub use address::Endpoint;
 pub use checks::{Assertions, Checks, Delivery, FailOnExit, Isolation};
+pub(crate) use random::kind_in_table;
 pub use random::{Keep, Kind, Random, RandomCommand};
 
 use schemars::JsonSchema;

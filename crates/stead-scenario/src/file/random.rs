@@ -3,7 +3,10 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use stead_core::{ImageName, NodeName};
-use stead_spec::faults::Time;
+use stead_spec::faults::{
+    Time,
+    kinds::{self, Chosen, Random as _},
+};
 
 /// The choices and limits of random faults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -57,69 +60,89 @@ pub struct RandomCommand {
     pub node: Option<NodeName>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Kind {
-    /// Sets `harsh`, and adds all kinds that the cluster supports, except `lose`, `clock`, `upgrade`, `failed-call`,
-    /// `bit-flip` and `truncate`.
-    Mix,
-    /// Cut the nodes' power.
-    PowerCut,
-    /// Cut the nodes' power, and keep 10 to 90 % of their unsynced pages.
-    PartialPowerCut,
-    /// Pause the nodes.
-    Pause,
-    /// Separate the nodes from the others.
-    Partition,
-    /// Separate the nodes from all others but one, which reaches both sides.
-    PartialPartition,
-    /// Drop either what the nodes send to the others, or what they receive.
-    OneWayPartition,
-    /// Keep a service dead on the nodes.
-    Kill,
-    /// Stop a service gracefully, and keep it stopped.
-    Restart,
-    /// Replace the nodes with blank ones. This overlaps no other random fault.
-    Lose,
-    /// Delay the frames of the nodes' first link by 50 to 500 ms.
-    Delay,
-    /// Drop 10 to 50 % of the frames of the nodes' first link.
-    Loss,
-    /// Shift the nodes' clocks by up to two minutes. Requires VMs.
-    Clock,
-    /// Run one of `commands`.
-    Command,
-    /// Restart a node into `image`, for the rest of the run. This overlaps no other random fault.
-    Upgrade,
-    /// Limit the nodes' first disk to 5 to 50 operations per second.
-    SlowDisk,
-    /// Fill the nodes' first disk.
-    FullDisk,
-    /// Make the nodes' first disk fail, and then cut their power.
-    DiskErrors,
-    /// Kill a service, or cut its node's power, at a crash point.
-    CrashPoint,
-    /// Hold a service's call at a crash point.
-    SlowCall,
-    /// Return EIO or ENOSPC at a crash point.
-    FailedCall,
-    /// Fail one block write when a service syncs, and later cut the power, which shows what the disk really has.
-    FailedWrite,
-    /// Stop a service, and flip a bit in a file that it writes. A run damages only a minority of the nodes, or one.
-    BitFlip,
-    /// Like `bit-flip`, but truncate the file by up to 4 KiB.
-    Truncate,
-    /// Kill the pods of one of `pods`, once.
-    PodKill,
-    /// Pause the pods of one of `pods`.
-    PodPause,
-    /// Drop all traffic of the pods of one of `pods`.
-    PodPartition,
-    /// Separate the pods of one of `pods` from the API server.
-    ApiPartition,
-    /// Delay the traffic of the pods of one of `pods` by 50 to 500 ms.
-    PodDelay,
+macro_rules! define_kind {
+    ($($Type:ident $Name:ident $weight:literal [$($attributes:tt)*])*) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum Kind {
+            /// Sets `harsh`, and adds all kinds that the cluster supports, except `lose`, `clock`, `upgrade`, `failed-call`,
+            /// `bit-flip` and `truncate`.
+            Mix,
+            /// Cut the nodes' power.
+            PowerCut,
+            /// Cut the nodes' power, and keep 10 to 90 % of their unsynced pages.
+            PartialPowerCut,
+            /// Pause the nodes.
+            Pause,
+            /// Separate the nodes from the others.
+            Partition,
+            /// Separate the nodes from all others but one, which reaches both sides.
+            PartialPartition,
+            /// Drop either what the nodes send to the others, or what they receive.
+            OneWayPartition,
+            /// Keep a service dead on the nodes.
+            Kill,
+            /// Stop a service gracefully, and keep it stopped.
+            Restart,
+            /// Replace the nodes with blank ones. This overlaps no other random fault.
+            Lose,
+            /// Delay the frames of the nodes' first link by 50 to 500 ms.
+            Delay,
+            /// Drop 10 to 50 % of the frames of the nodes' first link.
+            Loss,
+            /// Run one of `commands`.
+            Command,
+            /// Restart a node into `image`, for the rest of the run. This overlaps no other random fault.
+            Upgrade,
+            $($($attributes)* $Name,)*
+            /// Make the nodes' first disk fail, and then cut their power.
+            DiskErrors,
+            /// Kill a service, or cut its node's power, at a crash point.
+            CrashPoint,
+            /// Hold a service's call at a crash point.
+            SlowCall,
+            /// Return EIO or ENOSPC at a crash point.
+            FailedCall,
+            /// Fail one block write when a service syncs, and later cut the power, which shows what the disk really has.
+            FailedWrite,
+            /// Stop a service, and flip a bit in a file that it writes. A run damages only a minority of the nodes, or one.
+            BitFlip,
+            /// Like `bit-flip`, but truncate the file by up to 4 KiB.
+            Truncate,
+            /// Kill the pods of one of `pods`, once.
+            PodKill,
+            /// Pause the pods of one of `pods`.
+            PodPause,
+            /// Drop all traffic of the pods of one of `pods`.
+            PodPartition,
+            /// Separate the pods of one of `pods` from the API server.
+            ApiPartition,
+            /// Delay the traffic of the pods of one of `pods` by 50 to 500 ms.
+            PodDelay,
+        }
+
+        impl Kind {
+            /// The kinds that are in [`kinds`], and how often the mix draws each.
+            pub(crate) const IN_TABLE: &[(Self, usize)] = &[$((Self::$Name, $weight)),*];
+
+            /// Returns the fault of such a kind. `number` decides its strength.
+            #[allow(clippy::unit_arg, reason = "the value of a flag is `()`")]
+            pub(crate) fn chosen(self, number: u64) -> Option<Chosen> {
+                match self {
+                    $(Self::$Name => Some(Chosen::$Type(kinds::$Type::random(number))),)*
+                    _ => None,
+                }
+            }
+        }
+
+        /// Matches each kind that is in [`kinds`].
+        macro_rules! kind_in_table {
+            () => { $(Kind::$Name)|* };
+        }
+        pub(crate) use kind_in_table;
+    };
 }
+stead_spec::with_random_faults!(define_kind);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -212,7 +235,12 @@ impl Kind {
 
     /// Returns whether the fault can make a node's writes fail.
     pub(crate) fn fails_writes(self) -> bool {
-        matches!(self, Self::Mix | Self::FullDisk | Self::DiskErrors)
+        matches!(self, Self::Mix | Self::DiskErrors)
+            || self.chosen(0).and_then(Chosen::storage_error).is_some()
+    }
+
+    pub(crate) fn needs_disk(self) -> bool {
+        self == Self::DiskErrors || self.chosen(0).is_some_and(Chosen::is_of_disk)
     }
 
     pub(crate) fn damages(self) -> bool {

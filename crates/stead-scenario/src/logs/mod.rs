@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use stead_core::text;
 use stead_operations::support::Bundle;
+use stead_spec::faults::kinds;
 use stead_spec::{
     agent::exits::ExitLine,
     faults::{Fault, Process},
@@ -167,7 +168,7 @@ impl Clock {
     fn of(history: &History, name: &str) -> Self {
         let mut offsets_us = Vec::new();
         for part in history.faults.iter().flat_map(|fault| &fault.parts) {
-            if let Fault::Clock { node, offset_us } = part
+            if let Fault::Clock(kinds::Clock { node, offset_us }) = part
                 && node.as_str() == name
             {
                 offsets_us.push(*offset_us);
@@ -234,7 +235,8 @@ pub(crate) mod tests {
 
     #[test]
     fn a_fault_of_the_clock_does_not_move_lines() {
-        let parts = vec![Fault::Clock { node: "a".parse().unwrap(), offset_us: -3_600_000_000 }];
+        let parts =
+            vec![Fault::Clock(kinds::Clock { node: "a".parse().unwrap(), offset_us: -3_600_000_000 })];
         let history =
             History { faults: vec![InjectedFault { parts, ..InjectedFault::default() }], ..history() };
         let text =

@@ -8,8 +8,8 @@ use crate::{
 use std::collections::BTreeMap;
 use stead_core::NodeName;
 
-/// The kinds of the mix, and how often each is drawn.
-const MIX: [(Kind, usize); 17] = [
+/// The kinds of the mix, and how often each is drawn. [`Kind::IN_TABLE`] has more.
+const MIX: [(Kind, usize); 15] = [
     (Kind::CrashPoint, 6),
     (Kind::Kill, 3),
     (Kind::PowerCut, 2),
@@ -24,8 +24,6 @@ const MIX: [(Kind, usize); 17] = [
     (Kind::Restart, 1),
     (Kind::Delay, 1),
     (Kind::Loss, 1),
-    (Kind::SlowDisk, 1),
-    (Kind::FullDisk, 1),
     (Kind::DiskErrors, 1),
 ];
 /// The kinds that the mix has in addition, if `pods` is set.
@@ -62,7 +60,8 @@ impl Mix {
         let mut mix = Self { lots: Vec::new(), places: BTreeMap::new() };
         if random.kinds.contains(&Kind::Mix) {
             let of_pods = POD_MIX.into_iter().filter(|_| !random.pods.is_empty());
-            for (kind, weight) in MIX.into_iter().chain(of_pods) {
+            let in_table = Kind::IN_TABLE.iter().copied().filter(|(_, weight)| *weight > 0);
+            for (kind, weight) in MIX.into_iter().chain(in_table).chain(of_pods) {
                 mix.add(kind, weight, places(experiment, random, kind, &nodes));
             }
         }
@@ -98,7 +97,7 @@ fn places(experiment: &Experiment, random: &Random, kind: Kind, nodes: &[NodeNam
         Kind::PowerCut => true,
         Kind::Command => !random.commands.is_empty(),
         // A disk that no service writes to may not even be mounted.
-        Kind::SlowDisk | Kind::FullDisk | Kind::DiskErrors if !experiment.may_write_to_disk(node) => false,
+        _ if kind.needs_disk() && !experiment.may_write_to_disk(node) => false,
         _ => experiment.check_kind(kind, node, &Located::default()).is_ok(),
     };
     nodes.iter().filter(is_possible).cloned().collect()

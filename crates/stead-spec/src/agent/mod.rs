@@ -34,10 +34,9 @@
 //! Errors use a 4xx or 5xx status with an [`ErrorBody`].
 
 pub mod exits;
-mod faults;
 mod kubernetes;
 
-pub use faults::{FaultOutcome, FaultRequest, Fired, PodRule, TrafficEffect};
+pub use crate::faults::{FaultOutcome, FaultRequest, Fired, PodRule, TrafficEffect};
 pub use kubernetes::{
     CrashLoop, FailureCause, NodeSettings, Readiness, ReadinessCheck, ReconcileFailure, ReconcileReport,
     ReconcileRequest, Unready,

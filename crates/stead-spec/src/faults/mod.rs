@@ -6,7 +6,11 @@ mod files;
 mod timing;
 mod trigger;
 
-pub use fault::{Damage, Fault, PodEffect, Process, Reaction, WireFaults};
+pub use fault::{
+    Damage, Fault, PodEffect, Process, Reaction, WireFaults, kinds,
+    means::{Means, Setting},
+    request::{FaultOutcome, FaultRequest, Fired, PodRule, TrafficEffect},
+};
 pub use files::FilePattern;
 pub use timing::{PREPARATION, Timing};
 pub use trigger::{Call, CallError, CrashPoint, Moment, Previous, Sign, Watch};

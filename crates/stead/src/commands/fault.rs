@@ -12,7 +12,13 @@ use serde::de::{DeserializeOwned, IntoDeserializer, value};
 use stead_cluster_file::{FaultRule, fault_rule::When};
 use stead_core::{Bytes, ClusterName, NodeName, names::NameError};
 use stead_faults::{FaultState, ListedFault};
-use stead_spec::faults::{Bitrate, Call, CallError, Offset, Previous, Share, Time};
+use stead_spec::faults::{
+    Bitrate, Call, CallError, Offset, Previous, Share, Time,
+    kinds::{self, Kind as _},
+};
+
+const OF_NODES: &str = "Nodes and processes";
+const OF_DISKS: &str = "Disks and files";
 
 /// Inject a fault into a node, process, disk or link, or partition the network
 ///
@@ -43,9 +49,11 @@ pub struct Fault {
     time: Times,
     #[command(flatten, next_help_heading = "Exact moments")]
     moment: MomentFaults,
-    #[command(flatten, next_help_heading = "Nodes and processes")]
+    #[command(flatten, next_help_heading = OF_NODES)]
     node: NodeFaults,
-    #[command(flatten, next_help_heading = "Disks and files")]
+    #[command(flatten)]
+    in_table: TableFaults,
+    #[command(flatten, next_help_heading = OF_DISKS)]
     disk: DiskFaults,
     #[command(flatten, next_help_heading = "Traffic of links and pods")]
     link: LinkFaults,
@@ -144,25 +152,30 @@ struct NodeFaults {
     /// Stop the service gracefully, and start it again at once or, with --for, after that long.
     #[arg(long)]
     restart: bool,
-    /// Limit the node to this percentage of one CPU.
-    #[arg(long, value_name = "P%")]
-    cpu: Option<Share>,
-    /// Shift the clock of a VM, for example by -30s or 2h.
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
-    clock: Option<Offset>,
 }
+
+macro_rules! define_options {
+    ($($Type:ident $key:ident [$($KeyType:tt)*] $_key:tt [$($attributes:tt)*])*) => {
+        #[derive(Debug, Args)]
+        struct TableFaults {
+            $(
+                $($attributes)*
+                #[arg(long, help_heading = if kinds::$Type::IS_OF_DISK { OF_DISKS } else { OF_NODES })]
+                $key: $($KeyType)*,
+            )*
+        }
+
+        impl TableFaults {
+            fn add_to(self, rule: FaultRule) -> FaultRule {
+                FaultRule { $($key: self.$key,)* ..rule }
+            }
+        }
+    };
+}
+stead_spec::with_fault_keys!(define_options);
 
 #[derive(Debug, Args)]
 struct DiskFaults {
-    /// Limit the disk to this many operations per second.
-    #[arg(long, value_name = "N")]
-    iops: Option<u32>,
-    /// Use up the free space of the disk's filesystem.
-    #[arg(long)]
-    full: bool,
-    /// Make the disk's reads and writes fail.
-    #[arg(long)]
-    errors: bool,
     /// Damage one of the node's files that match this pattern, such as '*.wal'. This cannot be healed.
     #[arg(long, value_name = "PATTERN")]
     file: Option<String>,
@@ -249,7 +262,7 @@ impl Run for Fault {
     const AFTER_CLUSTER: Operand = Operand::Group;
 
     fn run(self, app: &App) -> Result<Exit> {
-        let Self { cluster, json, target, partition, time, moment, node, disk, link } = self;
+        let Self { cluster, json, target, partition, time, moment, node, in_table, disk, link } = self;
         let when = When {
             node: moment.when_node,
             service: moment.when_service,
@@ -275,11 +288,6 @@ impl Run for Fault {
             lose: node.lose,
             pause: node.pause,
             kill: node.kill,
-            cpu: node.cpu,
-            clock: node.clock,
-            iops: disk.iops,
-            full: disk.full,
-            errors: disk.errors,
             file: disk.file,
             flip_bits: disk.flip_bits,
             truncate: disk.truncate,
@@ -297,7 +305,7 @@ impl Run for Fault {
             api_server: link.api_server,
             no_carrier: link.no_carrier,
             one_way: link.one_way,
-            ..target.rule()
+            ..in_table.add_to(target.rule())
         };
         let inject = progress::show(app, async |events| {
             Ok(stead_faults::inject(&app.host, &cluster, &rule, events).await?)

@@ -4,7 +4,7 @@ use super::causes::{CLOCK_TOLERANCE_US, is_during};
 use crate::history::{Exit, History, InjectedFault};
 use regex::Regex;
 use std::sync::LazyLock;
-use stead_spec::faults::{CallError, Fault, Reaction};
+use stead_spec::faults::{CallError, Fault};
 
 const SIGABRT: u8 = 6;
 const SIGBUS: u8 = 7;
@@ -100,18 +100,7 @@ fn may_disconnect(fault: &InjectedFault) -> bool {
 fn has_error(fault: &InjectedFault, exit: &Exit, error: CallError) -> bool {
     let mut on_node =
         fault.parts.iter().filter(|part| part.node().is_some_and(|node| node.as_str() == exit.node));
-    on_node.any(|part| storage_error(part) == Some(error))
-}
-
-fn storage_error(part: &Fault) -> Option<CallError> {
-    match part {
-        Fault::FullDisk { .. } => Some(CallError::Enospc),
-        Fault::FailingDisk { .. } | Fault::Triggered { reaction: Reaction::FailWrite, .. } => {
-            Some(CallError::Eio)
-        }
-        Fault::Triggered { reaction: Reaction::Fail(error), .. } => Some(*error),
-        _ => None,
-    }
+    on_node.any(|part| part.storage_error() == Some(error))
 }
 
 /// A filesystem returns errors until its node boots again.

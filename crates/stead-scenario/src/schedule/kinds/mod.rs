@@ -5,10 +5,14 @@ mod points;
 pub(super) use points::DOWNTIME_TICKS;
 
 use super::{TICK_US, generator::Generator, tried::Tried};
-use crate::{Experiment, experiment::Located, file::Kind};
+use crate::{
+    Experiment,
+    experiment::Located,
+    file::{Kind, kind_in_table},
+};
 use stead_cluster_file::{FaultRule, ResolvedNode};
 use stead_core::{KeyError, NodeName};
-use stead_spec::faults::{Offset, Share, Time};
+use stead_spec::faults::{Share, Time};
 
 /// Stands for a service until a survey has found the real ones.
 const UNKNOWN_SERVICE: &str = "SERVICE";
@@ -75,11 +79,7 @@ impl Experiment {
             Choice { experiment: self, victims, window, number: 0, tried: &Tried::default(), is_idle: false };
         let rules = choice.rules(kind);
         let problem = match kind {
-            Kind::SlowDisk | Kind::FullDisk | Kind::DiskErrors
-                if choice.disk().is_none() && !self.has_engine() =>
-            {
-                "has no disks"
-            }
+            _ if kind.needs_disk() && choice.disk().is_none() && !self.has_engine() => "has no disks",
             Kind::FailedWrite if self.survey.get().is_some_and(|survey| survey.has_old_kernel) => {
                 "needs Linux 6.5 or later"
             }
@@ -144,7 +144,6 @@ impl Choice<'_> {
                 let loss = Some(self.loss());
                 return Some(self.links(FaultRule { loss, ..FaultRule::default() }));
             }
-            Kind::Clock => FaultRule { clock: Some(self.clock_offset()), ..nodes },
             Kind::Command if random.commands.is_empty() => return None,
             Kind::Command => {
                 let index = generator.index(random.commands.len());
@@ -153,8 +152,8 @@ impl Choice<'_> {
             Kind::Upgrade => {
                 return Some(vec![window.starting(FaultRule { image: random.image.clone(), ..nodes })]);
             }
-            Kind::SlowDisk => FaultRule { iops: Some(generator.pick(&[5, 10, 20, 50])), ..self.of_disk() },
-            Kind::FullDisk => FaultRule { full: true, ..self.of_disk() },
+            kind_in_table!() if kind.needs_disk() => self.of_disk().with(kind.chosen(self.number)?),
+            kind_in_table!() => nodes.with(kind.chosen(self.number)?),
             Kind::DiskErrors => {
                 // The filesystem stays read-only until the node boots again.
                 let (failing, off) = window.split(window.length * 3 / 4);
@@ -197,13 +196,6 @@ impl Choice<'_> {
     /// From 10 to 50 %.
     fn loss(&self) -> Share {
         Share((10 + self.number % 5 * 10) as f64)
-    }
-
-    /// From 1 to 120 s, forwards or backwards.
-    fn clock_offset(&self) -> Offset {
-        let seconds = (1 + self.number / 2 % 120) as i64;
-        let sign = if self.number.is_multiple_of(2) { 1 } else { -1 };
-        Offset(sign * seconds * 1_000_000)
     }
 
     fn has_target(&self) -> bool {

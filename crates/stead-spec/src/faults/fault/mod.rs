@@ -1,105 +1,125 @@
 //! The one type for every fault that Stead can inject into a cluster. Its targets are names, so a fault stays with its
 //! link or disk when the host's devices change.
 
-use super::{CallError, Faults, FilePattern, Moment, Offset, Share, Time};
+pub mod kinds;
+pub(super) mod means;
+pub(super) mod request;
+
+use super::{CallError, Faults, FilePattern, Moment, Share, Time};
+use kinds::{Effect, Kind as _};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use stead_core::{Bytes, names::NodeName};
 
-/// A fault and its target.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Fault {
-    /// Impairs the link between a node and a network.
-    Link {
-        node: NodeName,
-        network: String,
-        faults: WireFaults,
-    },
-    /// Drops the frames on a link that match a TCP or UDP port, a peer, or both.
-    Filter {
-        node: NodeName,
-        network: String,
-        port: Option<u16>,
-        peer: Option<NodeName>,
-        one_way: bool,
-    },
-    /// Nodes exchange frames only if they share a group. The nodes that no group lists form one more group. With
-    /// `one_way`, only the frames that the first group sends are dropped.
-    Partition {
-        groups: Vec<Vec<NodeName>>,
-        one_way: bool,
-    },
-    PowerCut {
-        node: NodeName,
-        /// The percentage of the unsynced pages that reach the disk first.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        kept_percent: Option<f64>,
-    },
-    /// A power cut after which the node has blank disks.
-    Lose {
-        node: NodeName,
-    },
-    Pause {
-        node: NodeName,
-    },
-    /// Limits a node to a percentage of one CPU.
-    Cpu {
-        node: NodeName,
-        percent: f64,
-    },
-    Clock {
-        node: NodeName,
-        offset_us: i64,
-    },
-    /// Limits the operations per second of the disk with this serial number.
-    SlowDisk {
-        node: NodeName,
-        disk: String,
-        iops: u32,
-    },
-    FullDisk {
-        node: NodeName,
-        disk: String,
-    },
-    /// Makes the reads and writes of a disk fail.
-    FailingDisk {
-        node: NodeName,
-        disk: String,
-    },
-    /// Without a node, the process is searched on all nodes.
-    KillProcess {
-        node: Option<NodeName>,
-        process: Process,
-    },
-    PauseProcess {
-        node: Option<NodeName>,
-        process: Process,
-    },
-    /// Stops a service with its stop signal, and starts it again.
-    RestartProcess {
-        node: NodeName,
-        process: Process,
-    },
-    /// Impairs or drops the traffic of a pod, which is searched on all nodes.
-    PodTraffic {
-        pod: Process,
-        effect: PodEffect,
-    },
-    /// Changes one of the matching files permanently.
-    Damage {
-        node: NodeName,
-        file: FilePattern,
-        damage: Damage,
-    },
-    /// Waits for a moment of a service. The reaction then lasts until this fault ends.
-    Triggered {
-        node: NodeName,
-        process: Process,
-        moment: Moment,
-        reaction: Reaction,
-    },
+macro_rules! define_fault {
+    ($($Type:ident)*) => {
+        /// A fault and its target.
+        #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+        #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+        pub enum Fault {
+            /// Impairs the link between a node and a network.
+            Link {
+                node: NodeName,
+                network: String,
+                faults: WireFaults,
+            },
+            /// Drops the frames on a link that match a TCP or UDP port, a peer, or both.
+            Filter {
+                node: NodeName,
+                network: String,
+                port: Option<u16>,
+                peer: Option<NodeName>,
+                one_way: bool,
+            },
+            /// Nodes exchange frames only if they share a group. The nodes that no group lists form one more group. With
+            /// `one_way`, only the frames that the first group sends are dropped.
+            Partition {
+                groups: Vec<Vec<NodeName>>,
+                one_way: bool,
+            },
+            PowerCut {
+                node: NodeName,
+                /// The percentage of the unsynced pages that reach the disk first.
+                #[serde(default, skip_serializing_if = "Option::is_none")]
+                kept_percent: Option<f64>,
+            },
+            /// A power cut after which the node has blank disks.
+            Lose {
+                node: NodeName,
+            },
+            Pause {
+                node: NodeName,
+            },
+            $($Type(kinds::$Type),)*
+            /// Without a node, the process is searched on all nodes.
+            KillProcess {
+                node: Option<NodeName>,
+                process: Process,
+            },
+            PauseProcess {
+                node: Option<NodeName>,
+                process: Process,
+            },
+            /// Stops a service with its stop signal, and starts it again.
+            RestartProcess {
+                node: NodeName,
+                process: Process,
+            },
+            /// Impairs or drops the traffic of a pod, which is searched on all nodes.
+            PodTraffic {
+                pod: Process,
+                effect: PodEffect,
+            },
+            /// Changes one of the matching files permanently.
+            Damage {
+                node: NodeName,
+                file: FilePattern,
+                damage: Damage,
+            },
+            /// Waits for a moment of a service. The reaction then lasts until this fault ends.
+            Triggered {
+                node: NodeName,
+                process: Process,
+                moment: Moment,
+                reaction: Reaction,
+            },
+        }
+
+        /// Matches each fault that is in [`kinds`].
+        macro_rules! in_table {
+            () => { $(Fault::$Type(_))|* };
+        }
+
+        impl Fault {
+            /// Returns the fault, if it is one of those in [`kinds`].
+            pub fn in_table(&self) -> Option<&dyn Effect> {
+                match self {
+                    $(Self::$Type(fault) => Some(fault),)*
+                    _ => None,
+                }
+            }
+
+            /// Returns the error that programs get from their files during the fault.
+            pub fn storage_error(&self) -> Option<CallError> {
+                match self {
+                    $(Self::$Type(_) => kinds::$Type::STORAGE_ERROR,)*
+                    Self::Triggered { reaction: Reaction::FailWrite, .. } => Some(CallError::Eio),
+                    Self::Triggered { reaction: Reaction::Fail(error), .. } => Some(*error),
+                    _ => None,
+                }
+            }
+
+            /// See [`kinds::Kind::SLOWS_MACHINE`].
+            pub fn slows_machine(&self) -> bool {
+                match self {
+                    $(Self::$Type(_) => kinds::$Type::SLOWS_MACHINE,)*
+                    _ => false,
+                }
+            }
+        }
+    };
 }
+kinds::with_fault_types!(define_fault);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -229,12 +249,8 @@ impl Fault {
             | Self::Damage { node, .. }
             | Self::Triggered { node, .. }
             | Self::Lose { node }
-            | Self::Pause { node }
-            | Self::Cpu { node, .. }
-            | Self::Clock { node, .. }
-            | Self::SlowDisk { node, .. }
-            | Self::FullDisk { node, .. }
-            | Self::FailingDisk { node, .. } => Some(node),
+            | Self::Pause { node } => Some(node),
+            in_table!() => Some(self.in_table()?.target().0),
         }
     }
 
@@ -244,9 +260,7 @@ impl Fault {
             Self::Link { node, network, .. } | Self::Filter { node, network, .. } => {
                 Some(Part::Link(node, network))
             }
-            Self::SlowDisk { disk, .. } | Self::FullDisk { disk, .. } | Self::FailingDisk { disk, .. } => {
-                Some(Part::Disk(disk))
-            }
+            in_table!() => self.in_table()?.target().1.map(Part::Disk),
             Self::KillProcess { process, .. }
             | Self::PauseProcess { process, .. }
             | Self::RestartProcess { process, .. }
@@ -256,8 +270,6 @@ impl Fault {
             | Self::PowerCut { .. }
             | Self::Lose { .. }
             | Self::Pause { .. }
-            | Self::Cpu { .. }
-            | Self::Clock { .. }
             | Self::Damage { .. } => None,
         }
     }
@@ -348,11 +360,7 @@ impl Fault {
             }
             Self::Lose { .. } => "lost with its disks".to_owned(),
             Self::Pause { .. } | Self::PauseProcess { .. } => "paused".to_owned(),
-            Self::Cpu { percent, .. } => format!("limited to {} of a CPU", Share(*percent)),
-            Self::Clock { offset_us, .. } => format!("clock {}", Offset(*offset_us)),
-            Self::SlowDisk { iops, .. } => format!("limited to {iops} IOPS"),
-            Self::FullDisk { .. } => "full".to_owned(),
-            Self::FailingDisk { .. } => "I/O errors".to_owned(),
+            in_table!() => self.in_table().map(Effect::describe).unwrap_or_default(),
             Self::KillProcess { .. } => "killed".to_owned(),
             Self::RestartProcess { .. } => "restarted".to_owned(),
             Self::Damage { file, damage: Damage::FlipBits(1), .. } => format!("a bit of {file} flipped"),
