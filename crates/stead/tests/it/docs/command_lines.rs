@@ -113,13 +113,13 @@ fn invocations(source: &str) -> Vec<(usize, Vec<String>)> {
     found
 }
 
-#[test]
-fn command_lines_in_code_blocks_parse() {
+/// Checks the commands of pages, which are given with their names.
+pub fn assert_commands_parse(pages: impl IntoIterator<Item = (String, String)>) {
     let mut parser = Parser::new();
     let mut problems = Vec::new();
     let mut count = 0;
-    for path in markdown_files() {
-        for (line, arguments) in invocations(&read(&path)) {
+    for (path, source) in pages {
+        for (line, arguments) in invocations(&source) {
             count += 1;
             if let Err(error) = parser.check(&arguments) {
                 problems.push(format!("{path}:{line}: stead {}: {error}", arguments.join(" ")));
@@ -128,6 +128,11 @@ fn command_lines_in_code_blocks_parse() {
     }
     assert!(count > 100, "only {count} commands were found");
     assert_no_problems(&problems);
+}
+
+#[test]
+fn command_lines_in_code_blocks_parse() {
+    assert_commands_parse(markdown_files().into_iter().map(|path| (path.to_string(), read(&path))));
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod generated;
 mod links;
 mod markdown;
 mod messages;
+mod released_manual;
 mod repository;
 mod shell_syntax;
 mod transcript;
