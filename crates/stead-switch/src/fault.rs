@@ -1,7 +1,7 @@
 //! Fault injection for one direction of a link: delay, jitter, loss, duplication, reordering and rate limits.
 //!
 //! [`Link::schedule`] decides when each frame arrives. The caller holds the frames and supplies the time. The fault
-//! settings are defined in `stead-model`.
+//! settings are defined in `stead-spec`.
 
 pub use stead_spec::faults::{Change, FaultError, Faults, parse_percent, parse_rate, parse_time};
 

@@ -14,7 +14,8 @@ const AREAS: [(&[&str], &[&str]); 14] = [
             "stead-faults/",
             "stead-operations/",
             "stead-fleet/",
-            "stead-node/",
+            "stead-node",
+            "stead-init/",
             "stead-testkit/src/sequences/",
         ],
     ),
@@ -23,7 +24,10 @@ const AREAS: [(&[&str], &[&str]); 14] = [
     (&["pod", "chart"], &["stead-pod/", "stead/src/commands/pod/"]),
     (&["provision"], &["stead-provision/", "stead-fleet/"]),
     (&["scenarios"], &["stead-scenario/", "stead-cluster/", "stead-faults/", "stead-operations/"]),
-    (&["kubernetes"], &["stead-cluster/", "stead-faults/", "stead-operations/", "stead-node/", "stead-pod/"]),
+    (
+        &["kubernetes"],
+        &["stead-cluster/", "stead-faults/", "stead-operations/", "stead-node", "stead-init/", "stead-pod/"],
+    ),
     (
         &["metal"],
         &[
@@ -31,7 +35,8 @@ const AREAS: [(&[&str], &[&str]); 14] = [
             "stead-cluster/",
             "stead-faults/",
             "stead-operations/",
-            "stead-node/",
+            "stead-node",
+            "stead-init/",
             "stead-image/",
         ],
     ),
@@ -43,7 +48,7 @@ const AREAS: [(&[&str], &[&str]); 14] = [
     ),
     (
         &["devices", "machine", "qemu", "firecracker", "virtual_machines"],
-        &["stead-machine/", "stead-standalone/", "stead-supervisor/", "stead-node/"],
+        &["stead-machine/", "stead-standalone/", "stead-supervisor/", "stead-node", "stead-init/"],
     ),
     (
         &[""],
@@ -53,7 +58,8 @@ const AREAS: [(&[&str], &[&str]); 14] = [
             "stead-operations/",
             "stead-machine/",
             "stead-network/",
-            "stead-node/",
+            "stead-node",
+            "stead-init/",
         ],
     ),
 ];

@@ -7,45 +7,66 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// For each crate, the other Stead crates that it may depend on outside tests. Names omit the prefix `stead-`. The four
-/// base crates `model`, `os`, `files` and `http` may use only what their own rows list. Every other crate may also use
-/// all four base crates. A row may list only crates from earlier rows.
-const ALLOWED: &[(&str, &[&str])] = &[
-    ("model", &[]),
-    ("os", &[]),
-    ("http", &[]),
-    ("files", &["model", "os"]),
-    ("agent", &[]),
-    ("incus", &[]),
-    ("image", &[]),
-    ("switch", &[]),
-    ("placement", &[]),
-    ("instance", &["incus"]),
-    ("node", &["agent", "incus", "instance", "switch"]),
-    ("one", &["incus", "instance"]),
-    ("fleet", &["incus", "instance", "placement"]),
-    ("metal", &["agent", "image"]),
-    ("supervisor", &[]),
-    ("network", &["agent", "supervisor", "switch"]),
-    ("machine", &["agent", "incus", "network", "supervisor", "switch"]),
-    ("standalone", &["agent", "image", "machine", "network"]),
-    ("pod", &["agent", "image", "machine", "network", "standalone", "switch"]),
-    (
-        "cluster",
-        &["agent", "fleet", "image", "incus", "instance", "machine", "metal", "network", "placement"],
-    ),
-    ("faults", &["cluster", "machine", "network"]),
-    (
-        "operations",
-        &["agent", "cluster", "faults", "fleet", "image", "incus", "machine", "network", "placement"],
-    ),
-    ("scenario", &["agent", "cluster", "faults", "image", "network", "operations"]),
-    ("provision", &["fleet", "incus", "placement"]),
-    ("test-macros", &[]),
-    ("testkit", &["incus", "test-macros"]),
-    ("host-tests", &["testkit"]),
+/// Crates with a common subject. Names omit the prefix `stead-`.
+struct Group {
+    name: &'static str,
+    /// Each crate may use those before it.
+    crates: &'static [&'static str],
+    /// The earlier groups, or single crates of them, that the crates may also use.
+    uses: &'static [&'static str],
+}
+
+const GROUPS: &[Group] = &[
+    Group { name: "shared", crates: &["core", "os", "http", "files", "incus"], uses: &[] },
+    Group {
+        name: "existing clusters",
+        crates: &["placement", "instance", "fleet", "provision", "one"],
+        uses: &["shared"],
+    },
+    Group { name: "between host and node", crates: &["spec", "agent", "switch"], uses: &["shared"] },
+    Group {
+        name: "nodes",
+        crates: &["image", "init", "node-incus", "node-kube", "node"],
+        uses: &["shared", "between host and node", "instance"],
+    },
+    Group {
+        name: "machines",
+        crates: &["supervisor", "network", "machine", "standalone", "pod"],
+        uses: &["shared", "between host and node", "image"],
+    },
+    Group {
+        name: "clusters",
+        crates: &["cluster-file", "metal", "cluster", "faults", "operations", "compose", "scenario"],
+        uses: &["shared", "existing clusters", "between host and node", "image", "network", "machine"],
+    },
+    Group {
+        name: "command line",
+        crates: &["stead"],
+        uses: &[
+            "shared",
+            "existing clusters",
+            "between host and node",
+            "image",
+            "node",
+            "machines",
+            "clusters",
+        ],
+    },
+    Group { name: "tests", crates: &["test-macros", "testkit", "host-tests"], uses: &["shared"] },
 ];
-const COMMON: [&str; 4] = ["model", "os", "files", "http"];
+
+/// Returns whether a crate may depend on another outside its tests.
+fn may_use(name: &str, dependency: &str) -> bool {
+    let position = |name: &str| {
+        let mut groups = GROUPS.iter().enumerate();
+        let found =
+            groups.find_map(|(at, group)| Some((at, group.crates.iter().position(|own| *own == name)?)));
+        found.unwrap_or_else(|| panic!("{name} is in no group"))
+    };
+    let (own, other) = (position(name), position(dependency));
+    let uses = GROUPS[own.0].uses;
+    other < own && (other.0 == own.0 || uses.contains(&dependency) || uses.contains(&GROUPS[other.0].name))
+}
 
 fn crates() -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(stead_testkit::released::checkout().join("crates")).unwrap().flatten();
@@ -54,24 +75,27 @@ fn crates() -> Vec<(String, PathBuf)> {
 
 #[test]
 fn crates_depend_only_on_what_is_allowed() {
-    for (index, (name, allowed)) in ALLOWED.iter().enumerate() {
-        let is_above = |dependency: &&str| ALLOWED[..index].iter().any(|(above, _)| above == dependency);
-        assert!(allowed.iter().all(is_above), "the row of {name} names a crate that is not above it");
-    }
     for (name, dir) in crates() {
         let manifest = fs::read_to_string(dir.join("Cargo.toml")).unwrap();
         let table = manifest.split("\n[").find(|table| table.starts_with("dependencies]")).unwrap_or("");
         let used = table.lines().filter_map(|line| line.strip_prefix("stead-")?.split(['.', ' ']).next());
-        let forbidden: Vec<&str> = match name.strip_prefix("stead-") {
-            // The command-line crate may use every library except the test support crates.
-            None => used.filter(|used| used.starts_with("test")).collect(),
-            Some(name) => {
-                let (_, allowed) = ALLOWED.iter().find(|(row, _)| *row == name).expect(name);
-                let common: &[&str] = if COMMON.contains(&name) { &[] } else { &COMMON };
-                used.filter(|used| !allowed.contains(used) && !common.contains(used)).collect()
-            }
-        };
+        let forbidden = Vec::from_iter(used.filter(|used| !may_use(name.trim_start_matches("stead-"), used)));
         assert!(forbidden.is_empty(), "{name} must not depend on {forbidden:?}");
+    }
+}
+
+#[test]
+fn groups_keep_their_subjects_apart() {
+    assert!(may_use("fleet", "instance") && may_use("node-incus", "instance"));
+    for (name, dependency) in [
+        ("instance", "fleet"),
+        ("fleet", "spec"),
+        ("one", "compose"),
+        ("node", "placement"),
+        ("pod", "cluster-file"),
+        ("cluster", "compose"),
+    ] {
+        assert!(!may_use(name, dependency), "{name} may use {dependency}");
     }
 }
 
