@@ -3,7 +3,7 @@
 use crate::{CgroupError, TeardownError, host::Tool, layers::LayerError};
 use std::{io, path::PathBuf};
 use stead_core::{Failure, FailureKind};
-use stead_network::LinkError;
+use stead_netlink::NetlinkError;
 use stead_os::PathError;
 use stead_spec::{Backend, machine::PublishArg};
 use stead_supervisor::DaemonError;
@@ -32,7 +32,7 @@ pub enum MachineError {
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     #[error(transparent)]
     Daemon(#[from] DaemonError),
     #[error("cannot clean up after the machine")]

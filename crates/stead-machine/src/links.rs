@@ -11,7 +11,8 @@ use std::{
     os::fd::{AsFd, OwnedFd},
 };
 use stead_core::NodeName;
-use stead_network::{LinkError, faults, netlink, netlink::Links, netns};
+use stead_netlink::{Netlink, NetlinkError};
+use stead_network::{faults, netlink, netns};
 use stead_supervisor::sys;
 
 /// The kind of device on the host side of a NIC.
@@ -41,10 +42,10 @@ pub(crate) fn link_id(node: &NodeName, index: usize) -> String {
 }
 
 /// Deletes the host side of the machines' bridged NICs, which must all be in one network namespace.
-pub(crate) fn delete(kind: LinkKind, machines: &[&Machine]) -> Result<(), LinkError> {
+pub(crate) fn delete(kind: LinkKind, machines: &[&Machine]) -> Result<(), NetlinkError> {
     // A missing namespace has no links to delete.
     let Some(Ok(cluster)) = machines.iter().find_map(|m| m.netns()).map(netns::open) else { return Ok(()) };
-    netlink::with(Some(cluster.as_fd()), async |links: Links| {
+    netlink::with(Some(cluster.as_fd()), async |links: Netlink| {
         for (port, _) in machines.iter().flat_map(|machine| machine.bridge_ports()) {
             links.delete(&kind.device(port)).await?;
         }
@@ -71,7 +72,7 @@ pub(crate) fn open_bridged_tap(machine: &str, port: &BridgePort) -> Result<Owned
     let cluster = open_netns(netns)?;
     let open = netns::inside(cluster.as_fd(), || stead_network::tap::open(tap))
         .map_err(MachineError::start(machine))?;
-    netlink::with(Some(cluster.as_fd()), async |links: Links| {
+    netlink::with(Some(cluster.as_fd()), async |links: Netlink| {
         faults::plug(&links, tap, bridge, async |bridge| links.attach(tap, bridge, *mtu).await).await
     })?;
     Ok(open)

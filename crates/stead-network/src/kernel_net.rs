@@ -11,10 +11,11 @@ mod tap_tests;
 pub use dns::proxy_dns;
 pub use switch::SwitchUplink;
 
-use crate::{LinkError, netlink, netlink::Links, passt, relay, tap};
+use crate::{netlink, passt, relay, tap};
 use ipnet::Ipv4Net;
 use std::{collections::BTreeSet, fs, io, net::IpAddr};
 use stead_core::MacAddress;
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::{CommandError, PathError, Program};
 
 /// The machine's egress tap. It uses the same addresses as passt's network.
@@ -42,7 +43,7 @@ pub enum KernelNetError {
         source: io::Error,
     },
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     /// `nft` is missing or rejected the rules.
     #[error(transparent)]
     Nft(#[from] CommandError),
@@ -61,13 +62,13 @@ pub fn unmet_requirements() -> Vec<String> {
 
 /// Enables IPv4 forwarding. An unprivileged container has a read-only `/proc/sys`, so there it is enabled over netlink,
 /// on the tap and on the interfaces of the default route.
-fn enable_forwarding() -> Result<(), LinkError> {
+fn enable_forwarding() -> Result<(), NetlinkError> {
     if fs::read_to_string(IP_FORWARD).is_ok_and(|text| text.trim() == "1")
         || fs::write(IP_FORWARD, "1").is_ok()
     {
         return Ok(());
     }
-    netlink::with(None, async |links: Links| {
+    netlink::with(None, async |links: Netlink| {
         for (name, _) in links.route_interfaces(0).await? {
             links.enable_forwarding(&name).await?;
         }
@@ -82,7 +83,7 @@ fn enable_forwarding() -> Result<(), LinkError> {
 pub fn create_egress(published: &[u16]) -> Result<u16, KernelNetError> {
     nft(&rules(published))?;
     persistent_tap(EGRESS_TAP)?;
-    let mtu = netlink::with(None, async |links: Links| {
+    let mtu = netlink::with(None, async |links: Netlink| {
         let outer = links.route_interfaces(0).await?.into_iter().filter_map(|(name, _)| {
             fs::read_to_string(format!("/sys/class/net/{name}/mtu")).ok()?.trim().parse::<u16>().ok()
         });
@@ -106,7 +107,7 @@ pub fn create_vxlan(port: u16, pod_mtu: u16) -> Result<u16, KernelNetError> {
     nft(&peer_rules(port, &BTreeSet::new()))?;
     persistent_tap(LAN_TAP)?;
     let mtu = pod_mtu.saturating_sub(OVERHEAD);
-    netlink::with(None, async |links: Links| {
+    netlink::with(None, async |links: Netlink| {
         links.ensure_bridge(BRIDGE, BRIDGE_MAC, mtu, &[]).await?;
         links.attach(LAN_TAP, BRIDGE, mtu).await?;
         links.add_vxlan(TUNNELS, VNI, port, mtu, BRIDGE).await
@@ -126,7 +127,7 @@ pub fn egress_mtu(pod_mtu: u16) -> Option<u16> {
 /// Sets the LAN's peers. Frames from any other address are dropped. Blocks.
 pub fn connect(port: u16, peers: &BTreeSet<IpAddr>) -> Result<(), KernelNetError> {
     nft(&peer_rules(port, peers))?;
-    Ok(netlink::with(None, async |links: Links| links.connect_vxlan(TUNNELS, peers.clone()).await)?)
+    Ok(netlink::with(None, async |links: Netlink| links.connect_vxlan(TUNNELS, peers.clone()).await)?)
 }
 
 /// Proxies local connections on `port` to the machine, because the DNAT rules apply only to external connections. Runs

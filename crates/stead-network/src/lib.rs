@@ -35,5 +35,5 @@ pub use cluster::{
     PublishTarget, SUPERVISOR_VERSION, capture, dns_alias, domain, down, faults, forward, host_routes,
     inspect, observe, pcapng, refuse_newer, run, up,
 };
-pub use netlink::{Drivers, LinkError, drivers};
+pub use netlink::drivers;
 pub use stead_os::tap;

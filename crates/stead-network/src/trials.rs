@@ -1,13 +1,10 @@
 //! Tries the kernel's network features in a temporary namespace. That needs root.
 
-use crate::{
-    netlink,
-    netlink::{Links, VethPeer},
-    netns, nftables, tap,
-};
+use crate::{netlink, netns, nftables, tap};
 use rustix::thread::UnshareFlags;
 use std::{fs::File, io, os::fd::AsFd, time::Duration};
 use stead_core::MacAddress;
+use stead_netlink::{Netlink, VethPeer};
 use stead_supervisor::sys;
 
 /// The start of the reason if `nft` has not got as far as asking the kernel.
@@ -59,7 +56,7 @@ impl Feature {
 
 fn try_links() -> io::Result<()> {
     let own = File::open("/proc/thread-self/ns/net")?;
-    let created = netlink::with(None, async |links: Links| {
+    let created = netlink::with(None, async |links: Netlink| {
         links.ensure_bridge("bridge", MacAddress([2, 0, 0, 0, 0, 1]), MTU, &[]).await?;
         links
             .add_veth("port", Some("bridge"), MTU, VethPeer { name: "peer", netns: own.as_fd(), mac: None })

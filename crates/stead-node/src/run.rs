@@ -23,7 +23,7 @@ use stead_init::{
     identity, instance_sysctls, lxcfs, memory_logs,
     modules::{self, Module},
     netboot,
-    network::{dhcp, files, netlink::Netlink},
+    network::{apply, dhcp, files},
     ntp, power, rescue,
     services::{self, Supervisor},
     slots,
@@ -38,6 +38,7 @@ use stead_init::{
     },
     vsock, watchdog,
 };
+use stead_netlink::Netlink;
 use stead_os::{PathError, mountinfo};
 use stead_spec::{
     NodeSpec,
@@ -329,10 +330,10 @@ async fn set_up_network(spec: &NodeSpec, state: &BootState, handle: &Handle) -> 
             return Vec::new();
         }
     };
-    if let Err(e) = netlink.change_macs(&state.macs).await {
+    if let Err(e) = apply::change_macs(&netlink, &state.macs).await {
         handle.warn(format!("network: {}", stead_os::chain(&e)));
     }
-    for reason in netlink.set_up(&spec.network).await {
+    for reason in apply::set_up(&netlink, &spec.network).await {
         handle.warn(format!("network: {reason}"));
     }
     for neighbour in &state.neighbours {

@@ -44,7 +44,14 @@ const AREAS: [(&[&str], &[&str]); 14] = [
     (&["package"], &["stead-image/", "stead/build/", "stead/Cargo.toml"]),
     (
         &["labs", "links", "switch"],
-        &["stead-network/", "stead-switch/", "stead-cluster/", "stead-faults/", "stead-operations/"],
+        &[
+            "stead-network/",
+            "stead-netlink/",
+            "stead-switch/",
+            "stead-cluster/",
+            "stead-faults/",
+            "stead-operations/",
+        ],
     ),
     (
         &["devices", "machine", "qemu", "firecracker", "virtual_machines"],
@@ -58,6 +65,7 @@ const AREAS: [(&[&str], &[&str]); 14] = [
             "stead-operations/",
             "stead-machine/",
             "stead-network/",
+            "stead-netlink/",
             "stead-node",
             "stead-init/",
         ],

@@ -23,7 +23,11 @@ const GROUPS: &[Group] = &[
         crates: &["placement", "instance", "fleet", "provision", "one"],
         uses: &["shared"],
     },
-    Group { name: "between host and node", crates: &["spec", "agent", "switch"], uses: &["shared"] },
+    Group {
+        name: "between host and node",
+        crates: &["spec", "netlink", "agent", "switch"],
+        uses: &["shared"],
+    },
     Group {
         name: "nodes",
         crates: &["image", "init", "node-incus", "node-kube", "node"],

@@ -1,6 +1,5 @@
 //! Sends requests to the netboot server over TLS, from the address that the firmware has leased.
 
-use crate::network::netlink::{Netlink, NetworkError};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Method, Request, Response, StatusCode,
@@ -16,6 +15,7 @@ use std::{
 use stead_agent::tls;
 use stead_core::{Digest, text::MAX_TEXT_BYTES};
 use stead_http::client::{Connection, read_body};
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::{PathContext as _, PathError, poll::Poller};
 use stead_spec::{
     metal::{Claim, Lease, Ticket, cmdline::CmdlineError},
@@ -38,7 +38,7 @@ pub(super) enum FetchError {
     #[error(transparent)]
     Arguments(#[from] CmdlineError),
     #[error(transparent)]
-    Netlink(#[from] NetworkError),
+    Netlink(#[from] NetlinkError),
     #[error("cannot get random bytes")]
     Random(#[source] io::Error),
     /// The server did not respond. Holds the errors from setting up the network, which may be the cause.
@@ -114,7 +114,7 @@ impl<'a> Client<'a> {
     async fn retry<T>(&mut self, attempt: impl AsyncFn() -> Attempt<T>) -> Result<T, FetchError> {
         if self.network.is_none() {
             let netlink = Netlink::open()?;
-            let errors = netlink.set_up(&network(self.lease)).await;
+            let errors = crate::network::apply::set_up(&netlink, &network(self.lease)).await;
             self.network = Some((netlink, errors));
         }
         let poller = Poller::new(RETRY_TIMEOUT, RETRY_INTERVAL);

@@ -4,6 +4,7 @@
 use super::Step;
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
+use stead_netlink::{Netlink, NetlinkError};
 use stead_spec::node::{NetworkSpec, Route, SharedRoute};
 
 /// The kernel's state.
@@ -18,6 +19,24 @@ pub struct Observed {
     pub destinations: BTreeSet<IpNet>,
     /// The destination and a next hop of each route that the topology has added.
     pub topology_hops: BTreeSet<(IpNet, IpAddr)>,
+}
+
+impl Observed {
+    pub async fn read(netlink: &Netlink) -> Result<Self, NetlinkError> {
+        let mut observed = Self::default();
+        for link in netlink.links().await? {
+            observed.down.extend((!link.is_up).then(|| link.name.clone()));
+            observed.links.insert(link.name);
+        }
+        observed.addresses.extend(netlink.addresses(None).await?.iter().map(|address| address.net.addr()));
+        for route in netlink.routes().await?.into_iter().filter(|route| route.is_in_main_table) {
+            observed.destinations.insert(route.to);
+            if route.is_shared {
+                observed.topology_hops.extend(route.gateways.into_iter().map(|hop| (route.to, hop)));
+            }
+        }
+        Ok(observed)
+    }
 }
 
 /// A setting that is not in effect.

@@ -4,28 +4,20 @@
 //! in /etc. Instance networks are left to the engine.
 
 pub mod announcement;
+pub mod apply;
 pub mod dhcp;
 mod drift;
 pub mod files;
-pub mod netlink;
 pub mod routes;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use stead_core::names::MacAddress;
+use stead_netlink::Link;
 use stead_spec::node::{Bond, Interface, NetworkSpec, Route, SharedRoute, Vlan};
 
 const HOUR_MS: &str = "3600000";
-
-/// A network interface as the kernel reports it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
-    pub index: u32,
-    pub name: String,
-    /// `None` for links that are not Ethernet.
-    pub mac: Option<MacAddress>,
-}
 
 /// One step of a network plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,7 +224,12 @@ mod tests {
     use proptest::prelude::*;
 
     fn link(index: u32, name: &str) -> Link {
-        Link { index, name: name.into(), mac: Some(MacAddress([2, 0, 0, 0, 0, index as u8])) }
+        Link {
+            index,
+            name: name.into(),
+            mac: Some(MacAddress([2, 0, 0, 0, 0, index as u8])),
+            ..Link::default()
+        }
     }
 
     fn spec(json: &str) -> NetworkSpec {

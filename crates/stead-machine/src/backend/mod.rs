@@ -31,7 +31,8 @@ use std::{
     path::Path,
     time::Duration,
 };
-use stead_network::{netlink, netlink::Links, netns};
+use stead_netlink::Netlink;
+use stead_network::{netlink, netns};
 use stead_os::PathContext;
 use stead_spec::Backend;
 use stead_supervisor::files::Lock;
@@ -268,8 +269,8 @@ pub fn linked(machines: &[&Machine]) -> io::Result<Vec<bool>> {
     let Some(name) = machines.iter().find_map(|m| m.netns()) else { return Ok(vec![true; machines.len()]) };
     let existing: BTreeSet<String> = match netns::open(name) {
         Ok(ns) => {
-            let list = netlink::with(Some(ns.as_fd()), async |links: Links| links.list().await)?;
-            list.into_iter().map(|(name, ..)| name).collect()
+            let list = netlink::with(Some(ns.as_fd()), async |links: Netlink| links.links().await)?;
+            list.into_iter().map(|link| link.name).collect()
         }
         // A missing namespace has no links.
         Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeSet::new(),

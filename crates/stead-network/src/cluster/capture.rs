@@ -7,7 +7,7 @@ use super::{
     pcapng,
     pcapng::{Frame, SNAP_BYTES},
 };
-use crate::{LinkError, netlink, netlink::Links, netns};
+use crate::{netlink, netns};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
@@ -20,6 +20,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 use stead_core::{Failure, FailureKind, MacAddress};
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::{
     CommandError, Program,
     packet::{BpfInstruction, PacketSocket},
@@ -49,7 +50,7 @@ pub enum CaptureError {
         source: io::Error,
     },
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     /// tcpdump is missing or rejected the filter.
     #[error("cannot compile the capture filter")]
     Filter(#[source] CommandError),
@@ -102,8 +103,8 @@ fn steps(text: &str) -> Vec<BpfInstruction> {
 fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), CaptureError> {
     let ns =
         netns::open(netns).map_err(|source| CaptureError::Namespace { netns: netns.to_owned(), source })?;
-    let found = netlink::with(Some(ns.as_fd()), async |links: Links| links.list().await)?;
-    Ok((ns, found.into_iter().map(|(name, index, _)| (name, index)).collect()))
+    let found = netlink::with(Some(ns.as_fd()), async |links: Netlink| links.links().await)?;
+    Ok((ns, found.into_iter().map(|link| (link.name, link.index)).collect()))
 }
 
 /// Writes the frames on `wires` to `out` as pcapng, until `stop` becomes readable or `limit` frames are written.

@@ -8,19 +8,14 @@
 //! kernel deletes the routes with the veth, whose name derives from the cluster's, so no state has to be stored.
 
 use super::{HostNetworkSpec, NetworkError, nat};
-use crate::{
-    LinkError, netlink,
-    netlink::{Links, VethPeer},
-    netns,
-    nftables::Ruleset,
-    session,
-};
+use crate::{netlink, netns, nftables::Ruleset, session};
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 use std::{
     fs,
     os::fd::{AsFd, BorrowedFd},
 };
+use stead_netlink::{Netlink, NetlinkError, VethPeer};
 
 const LINK_PREFIX: &str = "steadlb-";
 /// The veth's name inside the namespace. No network can have this name.
@@ -91,7 +86,7 @@ pub fn check(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
         return Err(Refusal::Rootless.into());
     }
     let own = link_name(spec);
-    for (route, link) in netlink::with(None, async |links: Links| links.routes_by_link().await)? {
+    for (route, link) in netlink::with(None, async |links: Netlink| links.routes_by_link().await)? {
         let overlaps = |range: &&IpNet| range.contains(&route) || route.contains(*range);
         if let Some(range) = spec.host_routes.iter().find(overlaps)
             && route.prefix_len() >= MIN_PREFIX
@@ -108,7 +103,7 @@ pub(super) fn is_intact(spec: &HostNetworkSpec, ns: BorrowedFd<'_>) -> Result<bo
     let link = link_name(spec);
     let Some(mut outer) = addresses(None, &link)? else { return Ok(false) };
     let Some(mut inner) = addresses(Some(ns), INNER_LINK)? else { return Ok(false) };
-    let mut routed = netlink::with(None, async |links: Links| links.gateway_routes(&link).await)?;
+    let mut routed = netlink::with(None, async |links: Netlink| links.gateway_routes(&link).await)?;
     let mut wanted = spec.host_routes.clone();
     for all in [&mut outer, &mut inner, &mut routed, &mut wanted] {
         all.sort();
@@ -122,11 +117,11 @@ pub(super) fn is_intact(spec: &HostNetworkSpec, ns: BorrowedFd<'_>) -> Result<bo
 }
 
 /// Returns the subnets of a link's addresses other than link-local ones, or `None` if the link is missing or down.
-fn addresses(ns: Option<BorrowedFd<'_>>, link: &str) -> Result<Option<Vec<IpNet>>, LinkError> {
-    netlink::with(ns, async |links: Links| {
+fn addresses(ns: Option<BorrowedFd<'_>>, link: &str) -> Result<Option<Vec<IpNet>>, NetlinkError> {
+    netlink::with(ns, async |links: Netlink| {
         let Some(found) = links.find(link).await? else { return Ok(None) };
         let is_global = |net: &IpNet| !matches!(net, IpNet::V6(net) if net.addr().is_unicast_link_local());
-        let all = links.addresses(Some(found.header.index)).await?.into_iter().map(|(_, net)| net);
+        let all = links.addresses(Some(found.index)).await?.into_iter().map(|address| address.net);
         let subnets = all.filter(is_global).map(|net| net.trunc()).collect();
         Ok(links.is_configured(link, &[]).await?.then_some(subnets))
     })
@@ -182,8 +177,8 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
     let ends: Vec<(IpNet, IpNet)> = families(spec).map(|v6| subnets.ends(v6)).collect();
     nat::nft(&spec.dir.join("host-routes.nft"), &rules(spec, &ends), Some(ns))?;
     let link = link_name(spec);
-    netlink::with(Some(ns), async |links: Links| links.delete(INNER_LINK).await)?;
-    netlink::with(None, async |links: Links| {
+    netlink::with(Some(ns), async |links: Netlink| links.delete(INNER_LINK).await)?;
+    netlink::with(None, async |links: Netlink| {
         links.add_veth(&link, None, MTU, VethPeer { name: INNER_LINK, netns: ns, mac: None }).await?;
         // These sysctls do not exist on a host without IPv6.
         for key in ["accept_dad", "accept_ra", "disable_ipv6"] {
@@ -191,7 +186,7 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
         }
         Ok(())
     })?;
-    netlink::with(Some(ns), async |links: Links| {
+    netlink::with(Some(ns), async |links: Netlink| {
         // Neighbour discovery for forwarded packets needs a link-local address.
         let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{INNER_LINK}/addr_gen_mode"), "0");
         links.up(INNER_LINK).await?;
@@ -200,13 +195,13 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
         }
         Ok(())
     })?;
-    Ok(netlink::with(None, async |links: Links| {
+    Ok(netlink::with(None, async |links: Netlink| {
         for (host, inner) in &ends {
             links.add_address_to(&link, *host).await?;
             for range in
                 spec.host_routes.iter().filter(|range| range.addr().is_ipv6() == host.addr().is_ipv6())
             {
-                links.add_route(*range, inner.addr()).await?;
+                links.create_route(*range, inner.addr()).await?;
             }
         }
         Ok(())
@@ -214,10 +209,10 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
 }
 
 /// Deletes the veth with its routes, if it exists. This works without the spec's ranges.
-pub(super) fn remove(spec: &HostNetworkSpec) -> Result<(), LinkError> {
+pub(super) fn remove(spec: &HostNetworkSpec) -> Result<(), NetlinkError> {
     // A rootless session has no routes, and may see the link of root's cluster with the same name.
     if session::is_inside() {
         return Ok(());
     }
-    netlink::with(None, async |links: Links| links.delete(&link_name(spec)).await)
+    netlink::with(None, async |links: Netlink| links.delete(&link_name(spec)).await)
 }

@@ -3,11 +3,10 @@
 use super::{HostNetworkSpec, NetworkError, host_routes, nat};
 use crate::{
     firewall::{Blocker, Firewall},
-    netlink,
-    netlink::Links,
-    netns, nftables, session,
+    netlink, netns, nftables, session,
 };
 use std::{fmt, os::fd::AsFd};
+use stead_netlink::Netlink;
 
 /// A part of the network that another program has removed or changed. [`up`](super::up) restores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +52,7 @@ pub fn inspect(spec: &HostNetworkSpec) -> Result<Inspection, NetworkError> {
     let Inspection { mut drift, mut blockers } = Inspection::default();
     let ns = netns::open(&spec.netns()).ok();
     if let Some(ns) = ns.as_ref().map(AsFd::as_fd) {
-        drift = netlink::with(Some(ns), async |links: Links| {
+        drift = netlink::with(Some(ns), async |links: Netlink| {
             let mut changed = Vec::new();
             for bridge in &spec.bridges {
                 if !links.is_configured(&bridge.name, &bridge.addresses).await? {

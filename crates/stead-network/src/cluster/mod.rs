@@ -28,8 +28,7 @@ pub use nat::NatError;
 pub use spec::*;
 pub use supervisor::{Extensions, run, run_with};
 
-use crate::{LinkError, firewall::FirewallError, netlink, netlink::Links, netns};
-use rtnetlink::packet_route::link::InfoKind;
+use crate::{firewall::FirewallError, netlink, netns};
 use rustix::process::{Pid, Signal, kill_process};
 use sha2::{Digest, Sha256};
 use std::{
@@ -45,6 +44,7 @@ use stead_core::{
     Failure, MacAddress,
     format::{NewerFormat, Plain, Stored},
 };
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::{PathContext, PathError, poll::Poller};
 use stead_supervisor::{
     DaemonError, TeardownError, daemon,
@@ -87,7 +87,7 @@ pub enum NetworkError {
         source: io::Error,
     },
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     #[error(transparent)]
     Nat(#[from] NatError),
     #[error(transparent)]
@@ -285,11 +285,11 @@ fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
     let enter = |source| NetworkError::Namespace { operation: "enter", netns: name.clone(), source };
     let ns = netns::open(&name).map_err(enter)?;
     set_sysctls(spec, ns.as_fd(), SYSCTLS.map(|(key, value, needed)| (key.to_owned(), value, needed)))?;
-    netlink::with(Some(ns.as_fd()), async |links: Links| {
+    netlink::with(Some(ns.as_fd()), async |links: Netlink| {
         links.up("lo").await?;
-        for (name, _, kind) in links.list().await? {
+        for stead_netlink::Link { name, is_bridge, .. } in links.links().await? {
             let is_helper = name.starts_with(faults::HELPER);
-            if kind == Some(InfoKind::Bridge) && !is_helper && !spec.bridges.iter().any(|b| b.name == name) {
+            if is_bridge && !is_helper && !spec.bridges.iter().any(|b| b.name == name) {
                 links.delete(&name).await?;
             }
         }

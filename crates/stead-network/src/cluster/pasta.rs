@@ -1,7 +1,7 @@
 //! Provides egress for a rootless cluster with pasta, which makes the cluster's connections as the current user.
 
 use super::{HostNetworkSpec, NetworkError, nat::UPLINK};
-use crate::{netlink, netlink::Links, netns, uplink_log::Output};
+use crate::{netlink, netns, uplink_log::Output};
 use ipnet::Ipv4Net;
 use rustix::thread::{CapabilitySet, CapabilitySets, gettid, set_capabilities};
 use std::{
@@ -13,6 +13,7 @@ use std::{
     thread,
     time::Duration,
 };
+use stead_netlink::Netlink;
 use stead_os::{command, poll::Poller};
 use stead_supervisor::child::SupervisedChild;
 
@@ -52,7 +53,7 @@ impl Resident {
 
 /// Returns whether the host has no IPv4 default route. Debian 12's pasta refuses to start without one.
 pub(super) fn host_is_offline() -> bool {
-    let routes = netlink::with(None, async |links: Links| links.egress_interfaces().await);
+    let routes = netlink::with(None, async |links: Netlink| links.egress_interfaces().await);
     routes.is_ok_and(|routes| routes.iter().all(|(_, v6)| *v6))
 }
 
@@ -84,7 +85,7 @@ pub(super) async fn start(spec: &HostNetworkSpec) -> Result<SupervisedChild, Net
     let poller = Poller::new(TIMEOUT, POLL_INTERVAL);
     let uplink_exists = || -> io::Result<bool> {
         let ns = netns::open(&name)?;
-        netlink::with(Some(ns.as_fd()), async |links: Links| Ok(links.find(UPLINK).await?.is_some()))
+        netlink::with(Some(ns.as_fd()), async |links: Netlink| Ok(links.find(UPLINK).await?.is_some()))
             .map_err(io::Error::other)
     };
     while !uplink_exists().map_err(failed)? {

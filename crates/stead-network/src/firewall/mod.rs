@@ -16,11 +16,12 @@ mod verdict;
 
 pub use change::{Change, ChangeSet};
 
-use crate::{LinkError, netlink, netlink::Links, netns, nftables::Ruleset};
+use crate::{netlink, netns, nftables::Ruleset};
 use managers::Services;
 use serde::Serialize;
 use std::{fmt, fs, net::Ipv4Addr};
 use stead_core::Failure;
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::{CommandError, PathError};
 use verdict::Packet;
 
@@ -33,7 +34,7 @@ pub enum FirewallError {
     #[error(transparent)]
     Command(#[from] CommandError),
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     #[error(transparent)]
     Path(#[from] PathError),
 }
@@ -114,7 +115,7 @@ impl Firewall {
 
     /// Reads only what is needed to find blockers.
     pub(crate) fn observe_ipv4(ruleset: Ruleset) -> Result<Self, FirewallError> {
-        let routes = netlink::with(None, async |links: Links| links.egress_interfaces().await)?;
+        let routes = netlink::with(None, async |links: Netlink| links.egress_interfaces().await)?;
         let egress = routes.into_iter().filter(|(_, v6)| !v6).map(|(name, _)| name).collect();
         let mut firewall = Self { ruleset, egress, ..Self::default() };
         firewall.read_iptables("ip")?;

@@ -5,11 +5,10 @@
 use super::{BRIDGE, BRIDGE_MAC, KernelNetError, LAN_TAP, MTU, TUNNELS, persistent_tap};
 use crate::{
     frame_relay::{Endpoint, FrameRelay, Network},
-    netlink,
-    netlink::Links,
-    tap,
+    netlink, tap,
 };
 use std::{os::fd::OwnedFd, path::Path};
+use stead_netlink::Netlink;
 use stead_os::PathContext;
 
 /// The relay's tap. It has no offloads, so the kernel segments the machine's packets and completes their checksums.
@@ -26,7 +25,7 @@ impl SwitchUplink {
         persistent_tap(LAN_TAP)?;
         let relay =
             tap::open_plain(RELAY_TAP).map_err(|source| KernelNetError::Tap { name: RELAY_TAP, source })?;
-        netlink::with(None, async |links: Links| {
+        netlink::with(None, async |links: Netlink| {
             links.delete(TUNNELS).await?;
             links.ensure_bridge(BRIDGE, BRIDGE_MAC, MTU, &[]).await?;
             links.attach(LAN_TAP, BRIDGE, MTU).await?;

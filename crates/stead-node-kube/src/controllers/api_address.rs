@@ -18,7 +18,7 @@ use std::{
     net::IpAddr,
     time::{Duration, Instant},
 };
-use stead_init::network::netlink::{Netlink, NetworkError};
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::chain;
 use stead_spec::agent::EventKind;
 use tokio::time::{sleep, timeout};
@@ -107,7 +107,7 @@ impl Member {
         address: IpAddr,
         lifetime_s: u32,
         renewals: u32,
-    ) -> Result<(), NetworkError> {
+    ) -> Result<(), NetlinkError> {
         let netlink = Netlink::open()?;
         let link = self.first_link(&netlink).await?;
         netlink.add_service_address(link.index, address, Some(lifetime_s)).await?;

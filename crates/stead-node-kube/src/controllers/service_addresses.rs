@@ -25,13 +25,8 @@ use std::{
 };
 use stead_core::names::MacAddress;
 use stead_http::client::Connection;
-use stead_init::{
-    network::{
-        Link, announcement,
-        netlink::{Netlink, NetworkError},
-    },
-    sys::blocking::blocking,
-};
+use stead_init::{network::announcement, sys::blocking::blocking};
+use stead_netlink::{Link, Netlink, NetlinkError};
 use stead_os::chain;
 use stead_os::poll::{Poller, backoff};
 use stead_spec::{
@@ -175,7 +170,7 @@ impl Member {
         &self,
         own: &mut BTreeSet<IpAddr>,
         desired: &BTreeSet<IpAddr>,
-    ) -> Result<(), NetworkError> {
+    ) -> Result<(), NetlinkError> {
         if own == desired {
             return Ok(());
         }
@@ -193,9 +188,9 @@ impl Member {
     }
 
     /// Returns the node's interface on the cluster network.
-    pub(super) async fn first_link(&self, netlink: &Netlink) -> Result<Link, NetworkError> {
+    pub(super) async fn first_link(&self, netlink: &Netlink) -> Result<Link, NetlinkError> {
         let name = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
-        netlink.links().await?.into_iter().find(|link| link.name == name).ok_or(NetworkError::NoLink(name))
+        netlink.link(&name).await
     }
 
     /// Updates the neighbours' caches after an address has moved to this node.

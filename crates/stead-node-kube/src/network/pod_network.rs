@@ -14,9 +14,9 @@ use std::{collections::BTreeSet, fmt::Write as _, fs, io, net::IpAddr, path::Pat
 use stead_core::NodeName;
 use stead_init::{
     handle::Handle,
-    network::netlink::{Netlink, NetworkError},
     sys::{command::run, files, reaper::Reaper},
 };
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::chain;
 use stead_os::{CommandError, Program};
 use stead_spec::{
@@ -33,7 +33,7 @@ const NFT_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, thiserror::Error)]
 pub enum PodNetworkError {
     #[error("cannot update the pod routes")]
-    Netlink(#[from] NetworkError),
+    Netlink(#[from] NetlinkError),
     #[error("cannot write {0}")]
     File(String, #[source] io::Error),
     #[error("cannot update the pod firewall rules")]
@@ -162,7 +162,7 @@ impl PodNetworkState {
         };
         let links = netlink.links().await?;
         let index = links.iter().find(|l| l.name == link).map(|l| l.index);
-        let index = index.ok_or_else(|| NetworkError::NoLink(link.to_owned()))?;
+        let index = index.ok_or_else(|| NetlinkError::no_link(link))?;
         for (to, _) in self.applied.routes.difference(&desired.routes) {
             if !desired.routes.iter().any(|(other, _)| other == to) {
                 netlink.remove_route(index, *to).await?;

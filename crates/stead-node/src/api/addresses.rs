@@ -1,46 +1,21 @@
 //! Lists the node's IP addresses through netlink.
 
-use futures_util::TryStreamExt;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use std::{collections::BTreeSet, io, net::IpAddr};
+use stead_netlink::Netlink;
 use tokio::sync::OnceCell;
 
 /// Reads addresses through a single netlink socket, which is opened on first use.
 #[derive(Debug, Default)]
 pub struct Addresses {
-    netlink: OnceCell<rtnetlink::Handle>,
+    netlink: OnceCell<Netlink>,
 }
 
 impl Addresses {
     /// Returns the addresses at which other machines can reach the node, IPv4 first.
     pub async fn read(&self) -> io::Result<Vec<String>> {
-        let netlink = self
-            .netlink
-            .get_or_try_init(|| async {
-                let (connection, handle, _) = rtnetlink::new_connection()?;
-                tokio::spawn(connection);
-                io::Result::Ok(handle)
-            })
-            .await?;
-        let messages: Vec<AddressMessage> =
-            netlink.address().get().execute().try_collect().await.map_err(io::Error::other)?;
-        Ok(usable(messages.iter().filter_map(local_address)))
+        let netlink = self.netlink.get_or_try_init(async || Netlink::open()).await?;
+        Ok(usable(netlink.addresses(None).await?.iter().map(|address| address.net.addr())))
     }
-}
-
-/// Returns the local address from a netlink message. On a point-to-point link, the `Local` attribute holds the local
-/// address and `Address` holds the peer's. IPv6 messages have only `Address`.
-fn local_address(message: &AddressMessage) -> Option<IpAddr> {
-    let local = message.attributes.iter().find_map(|a| match a {
-        AddressAttribute::Local(ip) => Some(*ip),
-        _ => None,
-    });
-    local.or_else(|| {
-        message.attributes.iter().find_map(|a| match a {
-            AddressAttribute::Address(ip) => Some(*ip),
-            _ => None,
-        })
-    })
 }
 
 fn usable(addresses: impl Iterator<Item = IpAddr>) -> Vec<String> {

@@ -14,9 +14,9 @@ use stead_init::{
     clock,
     disks::fill,
     handle::{Handle, Interruption},
-    network::netlink::{Netlink, NetworkError},
     sys::blocking::blocking,
 };
+use stead_netlink::{Netlink, NetlinkError};
 use stead_spec::{
     agent::{EventKind, FaultOutcome, FaultRequest},
     faults::{Offset, Process, Reaction, Sign},
@@ -45,7 +45,7 @@ pub enum FaultError {
     #[error("cannot set the clock")]
     Clock(#[source] rustix::io::Errno),
     #[error(transparent)]
-    Network(#[from] NetworkError),
+    Network(#[from] NetlinkError),
     #[error("cannot change the traffic of {0}")]
     Traffic(Process, #[source] TrafficError),
     #[error("cannot stop or resume forwarding between the pods")]
@@ -234,7 +234,7 @@ impl Faults {
 
     /// Sends the frames for these neighbours to [`NOWHERE`]. Unlike a firewall rule, this needs no program in the image
     /// and no module in the host's kernel.
-    async fn silence(&self, silenced: &mut Vec<Neighbour>, addresses: &[IpAddr]) -> Result<(), NetworkError> {
+    async fn silence(&self, silenced: &mut Vec<Neighbour>, addresses: &[IpAddr]) -> Result<(), NetlinkError> {
         let netlink = Netlink::open()?;
         while let Some(at) = silenced.iter().position(|old| !addresses.contains(&old.address)) {
             netlink.remove_neighbour(&silenced[at]).await?;

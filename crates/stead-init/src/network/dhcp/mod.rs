@@ -5,7 +5,7 @@
 
 pub mod message;
 
-use super::{files, netlink::Netlink};
+use super::files;
 use crate::handle::Handle;
 use dhcproto::v4::{CLIENT_PORT, Message, MessageType, SERVER_PORT};
 use ipnet::IpNet;
@@ -17,6 +17,7 @@ use std::{
     path::Path,
     time::Duration,
 };
+use stead_netlink::Netlink;
 use stead_spec::{agent::EventKind, node::NetworkSpec};
 use tokio::{net::UdpSocket, sync::oneshot, time::Instant};
 
@@ -186,9 +187,7 @@ impl Client {
         // The spec takes precedence over the server.
         let has_own_mtu = spec.interfaces.iter().any(|own| own.name == self.interface && own.mtu.is_some());
         if let Some(mtu) = lease.mtu.filter(|_| !has_own_mtu) {
-            errors.extend(
-                netlink.set_mtu(self.index, &self.interface, mtu).await.err().map(|e| stead_os::chain(&e)),
-            );
+            errors.extend(netlink.set_mtu(&self.interface, mtu).await.err().map(|e| stead_os::chain(&e)));
         }
         if spec.nameservers.is_empty() && !lease.nameservers.is_empty() {
             let servers: Vec<IpAddr> = lease.nameservers.iter().map(|a| IpAddr::V4(*a)).collect();

@@ -17,11 +17,8 @@ use std::{
     os::fd::{AsFd, OwnedFd},
 };
 use stead_incus::{Client, Exec, requests::exec::Command};
-use stead_network::{
-    HostNetworkSpec, netlink,
-    netlink::{Links, VethPeer},
-    netns, relay,
-};
+use stead_netlink::{Netlink, VethPeer};
+use stead_network::{HostNetworkSpec, netlink, netns, relay};
 use stead_os::Program;
 use stead_spec::node::NODE_PROGRAM;
 use tokio::{
@@ -47,14 +44,14 @@ impl Proxy {
         let nft = || Program::new("nft").package("nftables").arg(rules).run().map_err(io::Error::other);
         netns::inside(own.as_fd(), nft).map_err(failed)?;
         let Some(cluster) = spec.netns().map(open_netns).transpose()? else { return Ok(Self(own)) };
-        netlink::with(Some(cluster.as_fd()), async |links: Links| {
+        netlink::with(Some(cluster.as_fd()), async |links: Netlink| {
             for (nic, mac) in spec.bridge_ports() {
                 let peer = VethPeer { name: &nic.interface, netns: own.as_fd(), mac: Some(mac) };
                 links.add_veth(&LinkKind::Veth.device(nic), Some(&nic.bridge), nic.mtu, peer).await?;
             }
             Ok(())
         })?;
-        netlink::with(Some(own.as_fd()), async |links: Links| {
+        netlink::with(Some(own.as_fd()), async |links: Netlink| {
             for (nic, _) in spec.bridge_ports() {
                 for address in addresses(spec, network, &nic.bridge) {
                     links.add_address_to(&nic.interface, address).await?;

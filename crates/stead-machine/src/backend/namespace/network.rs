@@ -13,16 +13,14 @@ use std::{
     os::fd::{AsFd, OwnedFd},
 };
 use stead_core::NodeName;
+use stead_netlink::{Netlink, VethPeer};
 use stead_network::{
     PublishTarget, faults,
     forward::{Connector, Forwarder},
-    frame_relay,
-    frame_relay::{Endpoint, FrameRelay},
+    frame_relay::{self, Endpoint, FrameRelay},
     metadata::Metadata,
-    netlink,
-    netlink::{Links, VethPeer},
-    netns, passt,
-    passt::Uplink,
+    netlink, netns,
+    passt::{self, Uplink},
 };
 use stead_os::PathContext;
 use stead_spec::{Publish, machine::PublishArg};
@@ -30,7 +28,7 @@ use stead_spec::{Publish, machine::PublishArg};
 /// Creates the veths between the machine's bridges and its network namespace, `own`. Blocks the calling thread.
 pub(super) fn add_veths(machine: &Machine, own: &OwnedFd) -> Result<(), MachineError> {
     let Some(cluster) = machine.netns().map(open_netns).transpose()? else { return Ok(()) };
-    Ok(netlink::with(Some(cluster.as_fd()), async |links: Links| {
+    Ok(netlink::with(Some(cluster.as_fd()), async |links: Netlink| {
         for (port, mac) in machine.bridge_ports() {
             let device = LinkKind::Veth.device(port);
             let add = async |bridge: &str| {

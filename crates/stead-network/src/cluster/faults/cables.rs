@@ -1,11 +1,7 @@
 //! Makes a link between two nodes behave like a cable: if one end has no signal, the other loses its carrier.
 
 use super::schedule::Cable;
-use crate::{
-    LinkError, netlink,
-    netlink::{LinkState, Links},
-    netns,
-};
+use crate::{netlink, netns};
 use rustix::{
     io::Errno,
     net::{
@@ -21,6 +17,7 @@ use std::{
     thread,
     time::Duration,
 };
+use stead_netlink::{Link, Netlink, NetlinkError};
 
 /// The netlink group of link changes (`RTMGRP_LINK` in rtnetlink(7)).
 const LINK_GROUP: u32 = 1;
@@ -32,16 +29,20 @@ pub(super) fn without_carrier(
     ns: BorrowedFd<'_>,
     cables: &[Cable],
     unplugged: BTreeSet<String>,
-) -> Result<BTreeSet<String>, LinkError> {
+) -> Result<BTreeSet<String>, NetlinkError> {
     if cables.is_empty() {
         return Ok(unplugged);
     }
-    Ok(spread(cables, &netlink::with(Some(ns), async |links: Links| links.states().await)?, unplugged))
+    Ok(spread(
+        cables,
+        &netlink::with(Some(ns), async |links: Netlink| links.links_by_name().await)?,
+        unplugged,
+    ))
 }
 
 fn spread(
     cables: &[Cable],
-    links: &BTreeMap<String, LinkState>,
+    links: &BTreeMap<String, Link>,
     mut devices: BTreeSet<String>,
 ) -> BTreeSet<String> {
     // A device that is down was set down here, and says nothing about its node.
@@ -84,8 +85,8 @@ mod tests {
 
     #[test]
     fn an_end_loses_its_carrier_while_the_other_is_dark() {
-        let state = |is_up, has_carrier| Some(LinkState { is_up, has_carrier, ..LinkState::default() });
-        let (lit, dark, down) = (state(true, true), state(true, false), state(false, false));
+        let link = |(is_up, has_carrier)| Link { is_up, has_carrier, ..Link::default() };
+        let (lit, dark, down) = (Some((true, true)), Some((true, false)), Some((false, false)));
         let cables = [Cable { bridge: "cable".into(), ends: ["a".into(), "b".into()] }];
         for (bridge, a, b, fault, expected) in [
             (lit, lit, lit, "", ""),
@@ -97,7 +98,7 @@ mod tests {
             (None, None, lit, "", ""),
         ] {
             let links = [("cable", bridge), ("a", a), ("b", b)].into_iter();
-            let links = links.filter_map(|(name, state)| Some((name.to_owned(), state?))).collect();
+            let links = links.filter_map(|(name, state)| Some((name.to_owned(), link(state?)))).collect();
             let devices = spread(&cables, &links, fault.chars().map(String::from).collect());
             assert_eq!(String::from_iter(devices), expected, "{a:?} {b:?}");
         }

@@ -4,13 +4,14 @@
 //! the state of the virtual NIC.
 
 use super::schedule::{Schedule, VmNic};
-use crate::{LinkError, netlink, netlink::Links, netns};
+use crate::{netlink, netns};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     os::fd::BorrowedFd,
     time::Duration,
 };
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::qmp::{Qmp, QmpError, SetLink};
 
 /// A VMM that does not respond delays the other faults by this long.
@@ -19,7 +20,7 @@ const QMP_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CarrierError {
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     #[error("cannot set the carrier of the VM's interface")]
     Qmp(#[from] QmpError),
     #[error("cannot start a thread")]
@@ -89,13 +90,13 @@ impl Carriers {
     }
 }
 
-fn index_of(ns: BorrowedFd<'_>, device: &str) -> Result<Option<u32>, LinkError> {
-    netlink::with(Some(ns), async |links: Links| Ok(links.find(device).await?.map(|link| link.header.index)))
+fn index_of(ns: BorrowedFd<'_>, device: &str) -> Result<Option<u32>, NetlinkError> {
+    netlink::with(Some(ns), async |links: Netlink| Ok(links.find(device).await?.map(|link| link.index)))
 }
 
 fn set(ns: BorrowedFd<'_>, device: &str, vm_nic: Option<&VmNic>, up: bool) -> Result<(), CarrierError> {
     let Some(VmNic { qmp_socket, id }) = vm_nic else {
-        let set = async |links: Links| if up { links.up(device).await } else { links.down(device).await };
+        let set = async |links: Netlink| if up { links.up(device).await } else { links.down(device).await };
         return Ok(netlink::with(Some(ns), set)?);
     };
     let request = async || {

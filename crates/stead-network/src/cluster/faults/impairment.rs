@@ -9,15 +9,11 @@
 //! node's own interface is never changed.
 
 use super::schedule::Wire;
-use crate::{
-    LinkError, netlink,
-    netlink::{Links, VethPeer},
-    netns,
-};
-use rtnetlink::packet_route::link::LinkAttribute;
+use crate::{netlink, netns};
 use serde::{Deserialize, Serialize};
 use std::{fmt, io, os::fd::BorrowedFd};
 use stead_core::MacAddress;
+use stead_netlink::{Netlink, NetlinkError, VethPeer};
 use stead_os::{CommandError, Program, tap};
 use stead_spec::faults::{Faults, WireFaults};
 use stead_switch::netem::UserspaceNetem;
@@ -65,7 +61,7 @@ impl fmt::Display for ImpairmentBackend {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ImpairmentError {
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     #[error(transparent)]
     Command(#[from] CommandError),
     #[error("cannot apply faults to {wire}")]
@@ -166,7 +162,7 @@ pub(super) fn prepare(
     let [bridge, near, far] = helpers(&wire.device);
     let failed = |source| ImpairmentError::Setup { wire: wire.name.clone(), source };
     // Remove the helper links of any earlier impairment.
-    netlink::with(Some(ns), async |links: Links| {
+    netlink::with(Some(ns), async |links: Netlink| {
         links.delete(&near).await?;
         links.delete(&far).await?;
         links.ensure_bridge(&bridge, HELPER_MAC, wire.mtu, &[]).await?;
@@ -179,7 +175,7 @@ pub(super) fn prepare(
     match by {
         ImpairmentBackend::Cut => {}
         ImpairmentBackend::Tbf | ImpairmentBackend::Netem => {
-            netlink::with(Some(ns), async |links: Links| {
+            netlink::with(Some(ns), async |links: Netlink| {
                 let peer = VethPeer { name: &far, netns: ns, mac: None };
                 links.add_veth(&near, Some(bridge.as_str()), wire.mtu, peer).await
             })?;
@@ -189,11 +185,11 @@ pub(super) fn prepare(
             let open = |name: &str| netns::inside(ns, || tap::open_plain(name)).map_err(failed);
             let node = open(&near)?;
             let network = open(&far)?;
-            netlink::with(Some(ns), async |links: Links| links.attach(&near, &bridge, wire.mtu).await)?;
+            netlink::with(Some(ns), async |links: Netlink| links.attach(&near, &bridge, wire.mtu).await)?;
             thread = Some(UserspaceNetem::start(node, network, faults).map_err(failed)?);
         }
     }
-    let port = netlink::with(Some(ns), async |links: Links| {
+    let port = netlink::with(Some(ns), async |links: Netlink| {
         if by != ImpairmentBackend::Cut {
             links.attach(&far, &wire.bridge, wire.mtu).await?;
         }
@@ -201,14 +197,14 @@ pub(super) fn prepare(
             return Ok(None);
         }
         let found = links.find(&wire.device).await?.zip(links.find(&bridge).await?);
-        Ok(found.map(|(device, bridge)| (device.header.index, bridge.header.index)))
+        Ok(found.map(|(device, bridge)| (device.index, bridge.index)))
     })?;
     Ok(Impairment { faults, by, userspace: thread, port })
 }
 
 /// Moves devices from their networks to the impairments that [`prepare`] has created. Blocks.
 pub(super) fn insert(ns: BorrowedFd<'_>, all: &[(&Wire, &Impairment)]) -> Result<(), ImpairmentError> {
-    Ok(netlink::with(Some(ns), async |links: Links| {
+    Ok(netlink::with(Some(ns), async |links: Netlink| {
         // Looking links up takes longer than moving them, so first move all by their known indexes. That fails for a
         // machine that has restarted since.
         for (device, bridge) in all.iter().filter_map(|(_, impairment)| impairment.port) {
@@ -252,41 +248,40 @@ pub(super) fn is_in_effect(
     by: ImpairmentBackend,
 ) -> Result<bool, ImpairmentError> {
     let [bridge, _, far] = helpers(&wire.device);
-    Ok(netlink::with(Some(ns), async |links: Links| {
+    Ok(netlink::with(Some(ns), async |links: Netlink| {
         if by != ImpairmentBackend::Cut && links.find(&far).await?.is_none() {
             return Ok(false);
         }
-        let helper = links.find(&bridge).await?.map(|link| link.header.index);
+        let helper = links.find(&bridge).await?.map(|link| link.index);
         Ok(!carries(&links, wire).await? || links.bridge_of(&wire.device).await? == helper)
     })?)
 }
 
 /// Returns whether the wire's device exists and belongs to its network. While `up` changes a node's links, the same
 /// device can belong to another one.
-async fn carries(links: &Links, wire: &Wire) -> Result<bool, LinkError> {
+async fn carries(links: &Netlink, wire: &Wire) -> Result<bool, NetlinkError> {
     let Some(bridge) = links.bridge_of(&wire.device).await? else {
         return Ok(links.find(&wire.device).await?.is_some());
     };
     let [helper, ..] = helpers(&wire.device);
     let allowed = [links.find(&helper).await?, links.find(&wire.bridge).await?];
-    Ok(allowed.iter().flatten().any(|link| link.header.index == bridge))
+    Ok(allowed.iter().flatten().any(|link| link.index == bridge))
 }
 
 /// Returns the helper bridge that applies the faults of a device on this network, if there is one.
 pub(super) async fn helper_of(
-    links: &Links,
+    links: &Netlink,
     device: &str,
     network: &str,
-) -> Result<Option<String>, LinkError> {
+) -> Result<Option<String>, NetlinkError> {
     let [helper, ..] = helpers(device);
-    let is_foreign =
-        |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::IfAlias(alias) if alias != network);
-    Ok(links.find(&helper).await?.filter(|link| !link.attributes.iter().any(is_foreign)).map(|_| helper))
+    let found = links.find(&helper).await?;
+    Ok(found.filter(|link| link.alias.as_ref().is_none_or(|alias| alias == network)).map(|_| helper))
 }
 
 /// Reattaches a device to its network and removes the helper links. Idempotent. Blocks.
 pub(super) fn restore(ns: BorrowedFd<'_>, wire: &Wire) -> Result<(), ImpairmentError> {
-    Ok(netlink::with(Some(ns), async |links: Links| {
+    Ok(netlink::with(Some(ns), async |links: Netlink| {
         let attach = async || match carries(&links, wire).await? && links.find(&wire.bridge).await?.is_some()
         {
             true => links.attach(&wire.device, &wire.bridge, wire.mtu).await,

@@ -21,7 +21,6 @@ pub use schedule::{
 };
 
 use super::{NetworkError, NetworkState};
-use crate::{LinkError, netlink::Links};
 use rustix::{
     process::{Pid, Signal, kill_process},
     time::{ClockId, clock_gettime},
@@ -32,6 +31,7 @@ use std::{
     time::Duration,
 };
 use stead_core::format::{Format, Stored};
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::{PathContext, poll::Poller};
 use stead_spec::faults::WireFaults;
 use stead_supervisor::{files, files::Durability};
@@ -83,11 +83,11 @@ fn schedule_file(dir: &Path) -> PathBuf {
 /// Attaches a machine's device to its network. If the link has faults, the device is attached to its helper bridge
 /// instead, so that no frame bypasses the faults.
 pub async fn plug(
-    links: &Links,
+    links: &Netlink,
     device: &str,
     network: &str,
-    attach: impl AsyncFn(&str) -> Result<(), LinkError>,
-) -> Result<(), LinkError> {
+    attach: impl AsyncFn(&str) -> Result<(), NetlinkError>,
+) -> Result<(), NetlinkError> {
     // The helper bridge disappears if the faults are cleared concurrently. In that case, attach the device to the
     // network.
     if let Some(helper) = impairment::helper_of(links, device, network).await?

@@ -6,8 +6,9 @@
 //! A machine that starts gets a new port, which has no hooks until the rules are applied again. Its frames have no mark
 //! until then, and are dropped.
 
-use crate::{LinkError, netlink, netlink::Links};
+use crate::netlink;
 use std::{collections::BTreeMap, os::fd::BorrowedFd};
+use stead_netlink::{Netlink, NetlinkError};
 
 pub(super) const TABLE: &str = "netdev partitions";
 /// No device has this index.
@@ -25,13 +26,13 @@ pub(super) struct Devices {
 
 impl Devices {
     /// Blocks.
-    pub(super) fn observe(ns: BorrowedFd<'_>) -> Result<Self, LinkError> {
-        let links = netlink::with(Some(ns), async |links: Links| links.states().await)?;
+    pub(super) fn observe(ns: BorrowedFd<'_>) -> Result<Self, NetlinkError> {
+        let links = netlink::with(Some(ns), async |links: Netlink| links.links_by_name().await)?;
         let mut devices = Self::default();
         for (name, link) in links {
             match link.is_bridge {
                 true => devices.bridges.push(name),
-                false => devices.ports.extend(link.is_port.then_some((name, link.index))),
+                false => devices.ports.extend(link.controller.is_some().then_some((name, link.index))),
             }
         }
         Ok(devices)

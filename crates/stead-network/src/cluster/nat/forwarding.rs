@@ -3,11 +3,12 @@
 //! The rules of [`guard`] are in place before forwarding is enabled, and until it has been disabled.
 
 use super::{NatError, guard, guard::Guarded};
-use crate::{LinkError, firewall::LINK_PREFIX, netlink, netlink::Links, netns, nftables::Ruleset};
+use crate::{firewall::LINK_PREFIX, netlink, netns, nftables::Ruleset};
 use std::{
     fs,
     path::{Path, PathBuf},
 };
+use stead_netlink::{Netlink, NetlinkError};
 use stead_os::PathContext;
 use stead_supervisor::files::Lock;
 
@@ -19,8 +20,8 @@ const EXCEPTION: &str = "exception";
 /// The interfaces of the host's default routes, each paired with `true` for IPv6.
 pub(crate) type EgressInterfaces = Vec<(String, bool)>;
 
-pub(super) fn egress_interfaces() -> Result<EgressInterfaces, LinkError> {
-    netlink::with(None, async |links: Links| links.egress_interfaces().await)
+pub(super) fn egress_interfaces() -> Result<EgressInterfaces, NetlinkError> {
+    netlink::with(None, async |links: Netlink| links.egress_interfaces().await)
 }
 
 fn sysctl(family: &str, interface: &str) -> PathBuf {
@@ -107,8 +108,8 @@ fn markers(dir: &Path) -> Result<Vec<Marker>, NatError> {
 }
 
 /// Returns the interfaces that forward only because of Stead, sorted.
-fn guarded(markers: &[Marker]) -> Result<Vec<Guarded>, LinkError> {
-    let links = netlink::with(None, async |links: Links| links.states().await)?;
+fn guarded(markers: &[Marker]) -> Result<Vec<Guarded>, NetlinkError> {
+    let links = netlink::with(None, async |links: Netlink| links.links_by_name().await)?;
     let guard = |Marker { family, interface, .. }: &Marker| {
         let bridge = links.get(interface).filter(|link| link.is_bridge).and_then(|link| link.mac);
         Guarded { family: family.clone(), interface: interface.clone(), bridge }
@@ -140,8 +141,8 @@ pub(super) fn restore() -> Result<(), NatError> {
         return Ok(());
     }
     let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
-    let links = netlink::with(None, async |links: Links| links.list().await)?;
-    if links.iter().any(|(name, _, _)| name.starts_with(LINK_PREFIX)) {
+    let links = netlink::with(None, async |links: Netlink| links.links().await)?;
+    if links.iter().any(|link| link.name.starts_with(LINK_PREFIX)) {
         return Ok(());
     }
     for marker in markers(dir)? {

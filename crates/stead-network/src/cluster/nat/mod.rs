@@ -18,12 +18,9 @@ pub(super) use guard::TABLE as GUARD_TABLE;
 
 use super::HostNetworkSpec;
 use crate::{
-    LinkError,
     firewall::LINK_PREFIX,
-    netlink,
-    netlink::{Links, VethPeer},
-    netns, nftables,
-    nftables::Ruleset,
+    netlink, netns,
+    nftables::{self, Ruleset},
     session,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -40,6 +37,7 @@ use stead_core::{
     ClusterName,
     format::{Format, Stored},
 };
+use stead_netlink::{Netlink, NetlinkError, VethPeer};
 use stead_os::{CommandError, PathContext, PathError};
 use stead_supervisor::{TeardownError, files, files::Durability, teardown::Failures};
 
@@ -66,7 +64,7 @@ pub enum NatError {
     #[error(transparent)]
     Path(#[from] PathError),
     #[error(transparent)]
-    Link(#[from] LinkError),
+    Link(#[from] NetlinkError),
     /// `nft` is missing or rejected the rules.
     #[error(transparent)]
     Nft(#[from] CommandError),
@@ -125,14 +123,14 @@ impl Plan {
     }
 
     /// Returns whether both ends of the uplink are up and have their addresses and routes.
-    pub(super) fn has_uplink(&self, ns: BorrowedFd<'_>) -> Result<bool, LinkError> {
+    pub(super) fn has_uplink(&self, ns: BorrowedFd<'_>) -> Result<bool, NetlinkError> {
         let families = families(&self.link);
         let (host, inner): (Vec<IpNet>, Vec<IpNet>) = families.iter().map(|&v6| self.ends(v6)).unzip();
-        let on_host = netlink::with(None, async |links: Links| {
+        let on_host = netlink::with(None, async |links: Netlink| {
             Ok(links.is_configured(&self.link, &host).await?
                 && links.destinations().await?.contains(&self.v4.into()))
         })?;
-        let inside = netlink::with(Some(ns), async |links: Links| {
+        let inside = netlink::with(Some(ns), async |links: Netlink| {
             let defaults = links.route_interfaces(0).await?;
             Ok(links.is_configured(UPLINK, &inner).await?
                 && families.iter().all(|&v6| defaults.contains(&(UPLINK.to_owned(), v6))))
@@ -150,7 +148,7 @@ impl Plan {
     }
 
     /// Returns the host's interfaces that must forward packets but do not.
-    pub(super) fn not_forwarding(&self) -> Result<Vec<String>, LinkError> {
+    pub(super) fn not_forwarding(&self) -> Result<Vec<String>, NetlinkError> {
         Ok(forwarding::disabled(&self.link, &forwarding::egress_interfaces()?))
     }
 
@@ -283,8 +281,9 @@ pub(super) fn choose_second(cluster: &ClusterName) -> Result<Plan, NatError> {
 }
 
 fn choose_among(cluster: &ClusterName, tries: Range<u32>) -> Result<Plan, NatError> {
-    let (addresses, routes) = netlink::with(None, async |links: Links| {
-        let addresses: Vec<IpNet> = links.addresses(None).await?.into_iter().map(|(_, net)| net).collect();
+    let (addresses, routes) = netlink::with(None, async |links: Netlink| {
+        let addresses: Vec<IpNet> =
+            links.addresses(None).await?.into_iter().map(|address| address.net).collect();
         Ok((addresses, links.destinations().await?))
     })?;
     let range = range_for(&addresses);
@@ -323,8 +322,8 @@ fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
     if plan.has_uplink(ns)? {
         return Ok(());
     }
-    netlink::with(Some(ns), async |links: Links| links.delete(UPLINK).await)?;
-    netlink::with(None, async |links: Links| {
+    netlink::with(Some(ns), async |links: Netlink| links.delete(UPLINK).await)?;
+    netlink::with(None, async |links: Netlink| {
         let peer = VethPeer { name: UPLINK, netns: ns, mac: None };
         links.add_veth(&plan.link, None, MTU, peer).await?;
         // Set this sysctl after the link is created, because it does not exist earlier, and before any address is added.
@@ -335,7 +334,7 @@ fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
         Ok(())
     })?;
     let families = families(&plan.link);
-    netlink::with(Some(ns), async |links: Links| {
+    netlink::with(Some(ns), async |links: Netlink| {
         links.up(UPLINK).await?;
         for &v6 in families {
             let (host, inner) = plan.ends(v6);
@@ -371,7 +370,7 @@ pub(super) fn remove(spec: &HostNetworkSpec) -> Result<(), TeardownError> {
 fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
     let path = plan_file(spec);
     let link = link_name(&spec.cluster);
-    let link_exists = netlink::with(None, async |links: Links| Ok(links.find(&link).await?.is_some()));
+    let link_exists = netlink::with(None, async |links: Netlink| Ok(links.find(&link).await?.is_some()));
     if !path.exists() && !matches!(link_exists, Ok(true)) {
         return;
     }
@@ -386,7 +385,7 @@ fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
     let rules = spec.dir.join("nat-host.nft");
     note(plan.delete_host_rules());
     // Deleting a veth also deletes its peer.
-    note(netlink::with(None, async |links: Links| links.delete(&link).await).map_err(NatError::from));
+    note(netlink::with(None, async |links: Netlink| links.delete(&link).await).map_err(NatError::from));
     note(forwarding::restore());
     if complete {
         for file in [&path, &rules, &spec.dir.join("nat-inside.nft")] {

@@ -1,0 +1,75 @@
+//! Reads and changes the links, addresses, routes and neighbours of a network namespace, on a host or on a node.
+//!
+//! Callers decide what should exist. No type of `rtnetlink` leaves this crate.
+
+mod address;
+mod bridge;
+mod link;
+mod neighbour;
+mod route;
+mod virtual_link;
+
+pub use address::Address;
+pub use link::Link;
+pub use route::KernelRoute;
+pub use virtual_link::{Drivers, VethPeer};
+
+use rustix::io::Errno;
+use std::{error::Error, io};
+
+/// A failed netlink request.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {operation} {subject}")]
+pub struct NetlinkError {
+    operation: &'static str,
+    subject: String,
+    #[source]
+    source: Box<dyn Error + Send + Sync>,
+}
+
+type Result<T> = std::result::Result<T, NetlinkError>;
+
+impl NetlinkError {
+    pub fn no_socket(source: io::Error) -> Self {
+        failed("open", "a netlink socket")(source)
+    }
+
+    pub fn no_link(name: &str) -> Self {
+        failed("find interface", name)("it does not exist")
+    }
+}
+
+impl From<NetlinkError> for io::Error {
+    fn from(error: NetlinkError) -> Self {
+        Self::other(error)
+    }
+}
+
+/// A connection to one network namespace. A background task drives it.
+#[derive(Debug, Clone)]
+pub struct Netlink(rtnetlink::Handle);
+
+impl Netlink {
+    /// Connects to the namespace of this thread, on the current tokio runtime.
+    pub fn open() -> Result<Self> {
+        let (connection, handle, _) = rtnetlink::new_connection().map_err(NetlinkError::no_socket)?;
+        tokio::spawn(connection);
+        Ok(Self(handle))
+    }
+}
+
+fn failed<E: Into<Box<dyn Error + Send + Sync>>>(
+    operation: &'static str,
+    subject: impl ToString,
+) -> impl FnOnce(E) -> NetlinkError {
+    move |source| NetlinkError { operation, subject: subject.to_string(), source: source.into() }
+}
+
+fn is(error: &rtnetlink::Error, errno: Errno) -> bool {
+    matches!(error, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -errno.raw_os_error())
+}
+
+/// Turns the error that means that nothing was left to do into a success.
+fn unless(errno: Errno) -> impl FnOnce(rtnetlink::Error) -> std::result::Result<(), rtnetlink::Error> {
+    move |error| if is(&error, errno) { Ok(()) } else { Err(error) }
+}
