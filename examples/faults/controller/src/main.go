@@ -67,15 +67,12 @@ func lead(configMaps typed.ConfigMapInterface) {
 	}
 }
 
-func ledger(entries map[string]string) *corev1.ConfigMap {
-	return &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Name: "ledger"}, Data: entries}
-}
-
 // load returns the entries of the ledger, which it creates if necessary.
 func load(configMaps typed.ConfigMapInterface) (map[string]string, error) {
 	stored, err := configMaps.Get(context.Background(), "ledger", metav1.GetOptions{})
 	if errors.IsNotFound(err) {
-		stored, err = configMaps.Create(context.Background(), ledger(nil), metav1.CreateOptions{})
+		empty := &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Name: "ledger"}}
+		stored, err = configMaps.Create(context.Background(), empty, metav1.CreateOptions{})
 	}
 	if err != nil {
 		return nil, err
@@ -96,7 +93,13 @@ func record(configMaps typed.ConfigMapInterface, entries map[string]string) erro
 	for _, request := range requests.Items {
 		entries[request.Labels["request"]] = ""
 	}
-	if _, err := configMaps.Update(ctx, ledger(entries), metav1.UpdateOptions{}); err != nil {
+	// The resource version keeps an update that the network has delayed from overwriting those of the next leader.
+	stored, err := configMaps.Get(ctx, "ledger", metav1.GetOptions{})
+	if err != nil {
+		return err
+	}
+	stored.Data = entries
+	if _, err := configMaps.Update(ctx, stored, metav1.UpdateOptions{}); err != nil {
 		return err
 	}
 	for _, request := range requests.Items {
