@@ -1,9 +1,7 @@
-//! Machines: their backends, disks, mounts and ports, the machine file, and bare metal.
+//! Machines: their disks and ports, the machine file, and bare metal.
 
 pub mod apparmor;
-pub(crate) mod backend;
 pub(crate) mod disk_role;
 pub mod machine;
 pub mod metal;
-pub mod mounts;
 pub(crate) mod publish;
