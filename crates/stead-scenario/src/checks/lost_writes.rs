@@ -59,6 +59,12 @@ impl Check for NoLostWrites {
                 "read every key after SIGTERM, without `may_lag`",
             );
         }
+        if let Some(node) = keys.judged.iter().find_map(|key| unread_node(history, key)) {
+            return missing(
+                format!("every read of {} at the end failed, so its data is not known", shown(&node.into())),
+                "retry them, or omit `node` if any node's answer is enough",
+            );
+        }
         keys.require_evidence(subject)?;
         let overwritten: usize = keys.judged.iter().map(overwritten_unread).sum();
         Ok(match overwritten {
@@ -155,6 +161,15 @@ fn unread(history: &History, key: &Key<'_>) -> usize {
     let last_read = key.reads().rfind(|read| is_final(history, read));
     let read_us = last_read.map(|read| read.start_us);
     key.acknowledged().filter(|change| change.end_us >= read_us).count()
+}
+
+/// Finds a node that was asked for the key after the end of the run, and has no final read of it, even if its read only hangs.
+fn unread_node<'a>(history: &History, key: &Key<'a>) -> Option<&'a str> {
+    let final_reads = key.reads().filter(|read| is_final(history, read));
+    let answered: HashSet<&str> = final_reads.filter_map(|read| read.node.as_deref()).collect();
+    let attempts = key.operations.iter().filter(|read| is_final(history, read));
+    let attempts = attempts.filter(|read| !history.is_refused(read));
+    attempts.filter_map(|read| read.node.as_deref()).find(|node| !answered.contains(node))
 }
 
 /// Counts the acknowledged changes of a register whose value no read returned.

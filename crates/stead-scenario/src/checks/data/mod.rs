@@ -142,7 +142,8 @@ impl<'a> Key<'a> {
         let is_answered =
             |read: &Operation| answered.contains(&read.node) || (read.node.is_none() && !answered.is_empty());
         let mut attempts = self.operations.iter().copied().filter(is_final);
-        attempts.find(|read| !history.is_refused(read) && !is_answered(read))
+        // A client that makes no final reads may be ended in the middle of an ordinary one.
+        attempts.find(|read| read.end_us.is_some() && !history.is_refused(read) && !is_answered(read))
     }
 
     /// Returns the changes that have not failed, sorted by their start.
