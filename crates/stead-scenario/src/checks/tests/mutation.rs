@@ -17,6 +17,7 @@ use std::{
     fs, io,
     path::Path,
 };
+use stead_core::parameters::Parameters;
 
 /// The mutants of each defect in each workload.
 const SEEDS: u64 = 10;
@@ -122,7 +123,10 @@ fn seen_write(mutant: &mut Mutant<'_>) -> Option<(Operation, Operation, Value)> 
             "add" => remove(&mut without, |element| *element == change.value),
             _ => without = earlier.clone().rfind(|older| older.end_us < Some(change.start_us))?.value.clone(),
         }
-        Some((change.clone(), read.clone(), without))
+        // A write that timed out may take effect at any time, so reading its value is no defect.
+        let mut in_doubt = mutant.history.operations.iter().filter(|other| other.outcome == Outcome::Info);
+        (!in_doubt.any(|other| other.f == "write" && other.value == without))
+            .then(|| (change.clone(), read.clone(), without))
     })
 }
 
@@ -297,7 +301,8 @@ fn load(file: &Path) -> (Scenario, History) {
     let name = file.file_name().unwrap().to_str().unwrap().strip_suffix(".jsonl.gz").unwrap();
     let path = format!("{}/../../{}.yaml", env!("CARGO_MANIFEST_DIR"), name.replace('.', "/"));
     let lines = io::read_to_string(GzDecoder::new(fs::File::open(file).unwrap())).unwrap();
-    let scenario = Scenario::from_yaml(&path, &fs::read_to_string(&path).unwrap()).unwrap();
+    let text = Parameters::default().substitute(&path, &fs::read_to_string(&path).unwrap()).unwrap();
+    let scenario = Scenario::from_yaml(&path, &text).unwrap();
     (scenario, History::from_lines(name, &lines).unwrap())
 }
 
