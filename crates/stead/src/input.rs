@@ -82,7 +82,7 @@ pub fn refuse_unused<'a>(mut unused: impl Iterator<Item = &'a String>) -> Result
     ))
 }
 
-/// Warns that an option is ignored. This is not an error, because earlier releases accepted the combination.
+/// Warns that an option is ignored.
 pub fn warn_no_effect(app: &App, option: &str, reason: impl Display) {
     app.output.print_err(format_args!("warning: {option} has no effect: {reason}"));
 }

@@ -152,8 +152,7 @@ pub fn run(
     };
     let json = mode != JsonMode::Off;
     let output = if mode == JsonMode::Wrapped { output.wrapping_text() } else { output };
-    // For `status`, `--verbose` only adds details to the table and does not enable logging. This keeps the flag
-    // compatible with earlier releases.
+    // For `status`, `--verbose` only adds details to the table and does not enable logging.
     if let Subcommand::Status(WithJson(status)) = &mut cli.subcommand {
         status.details |= std::mem::take(&mut cli.verbose);
     }

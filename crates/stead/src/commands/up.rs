@@ -141,13 +141,8 @@ impl Up {
     }
 
     fn print_unit(&self, app: &App) -> Result<Exit> {
-        let has_file = self.file.is_some() || self.from.is_some();
-        // Earlier releases accepted each of the other arguments in place of `--all`.
-        if !(self.all || has_file || self.dry_run || self.json) {
+        if !self.all {
             return Err(Error::bad_input("--unit requires --all"));
-        }
-        if has_file {
-            input::warn_no_effect(app, "the file", "the unit starts all clusters");
         }
         app.output.print(systemd_unit::text(app))?;
         Ok(Exit::SUCCESS)

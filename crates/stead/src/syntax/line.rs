@@ -159,7 +159,7 @@ impl<'a> Line<'a> {
                 _ if matches!(part.kind, Kind::Separator) => Some(false),
                 // `exec dev --all PROGRAM`: clap takes the program's name as the node, and would stop a word too late.
                 1 if has_all && is_operand => Some(true),
-                // `exec dev PROGRAM --all ARGUMENT`, which earlier releases accepted.
+                // `exec dev PROGRAM --all ARGUMENT`
                 2 if has_all => Some(true),
                 // `exec dev node1 --cluster other`: the line has a cluster already.
                 2 if part.option(CLUSTER).is_some() => Some(true),

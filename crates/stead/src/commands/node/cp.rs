@@ -63,12 +63,8 @@ impl Cp {
                 None => Ok(()),
             };
         }
-        // Earlier releases had no lists of nodes, so `a,b:/f` stays a local path if that directory exists.
-        let is_local = |nodes: &str| {
-            nodes.contains(',') && app.context.absolute(Path::new(&format!("{nodes}:"))).is_dir()
-        };
         arguments.retain(|text| {
-            target(text).filter(|nodes| !is_local(nodes)).is_some_and(|nodes| {
+            target(text).is_some_and(|nodes| {
                 nodes.is_empty() || nodes.split(',').all(|node| node.parse::<NodeName>().is_ok())
             })
         });

@@ -176,14 +176,12 @@ fn names_do_not_forge_lines_or_control_the_terminal() {
 }
 
 #[test]
-fn a_dry_run_prints_the_unit_without_all() {
-    let sandbox = Sandbox::new();
-    let unit = sandbox.line("up --unit --all");
+fn the_unit_is_printed() {
+    let unit = Sandbox::new().line("up --unit --all");
     assert!(unit.code == 0 && unit.stdout.contains("[Service]"), "{unit:?}");
-    assert_eq!(sandbox.line("up --unit --dry-run"), unit);
 }
 
-/// Release 074dd69 accepted these command lines. Most of them fail later here, because there is no image and no remote.
+/// Most of these command lines fail later here, because there is no image and no remote.
 #[test]
 fn options_without_effect_cause_a_warning() {
     let sandbox = Sandbox::new();
@@ -194,8 +192,6 @@ fn options_without_effect_cause_a_warning() {
     let provision = "fleet provision a --remote nosuch";
     for (command, options, warning) in [
         ("image build r.yaml --dry-run", "--unified", "--unified"),
-        ("up r.yaml", "--unit", "the file"),
-        ("up --from r.yaml", "--unit", "the file"),
         (machine, "--backend namespace --cmdline a=1", "--cmdline"),
         (machine, "--backend namespace --nic none --metadata m.json", "--metadata"),
         (machine, "--keep-size 1GiB", "--keep-size"),

@@ -179,6 +179,7 @@ fn usage_mistakes_exit_with_2() {
         (&["cluster", "scale", "demo", "0"], "0 is not in 1..=1000"),
         (&["up", "a.yaml", "--all"], "cannot be used with"),
         (&["up", "--unit"], "--all"),
+        (&["up", "r.yaml", "--unit"], "--all"),
         (&["down", "--all"], "--keep-disks"),
         (&["net", "fault", "lab", "node1:lan"], "--delay"),
         (&["net", "trace", "lab", "node1"], "<TO>"),

@@ -98,12 +98,10 @@ fn a_file_never_deletes_a_cluster_that_came_from_elsewhere() {
 }
 
 #[test]
-fn a_local_directory_is_not_read_as_a_list_of_nodes() {
+fn a_list_of_nodes_is_checked() {
     let sandbox = Sandbox::new();
     sandbox.cluster("demo", 2);
     sandbox.refuses("node cp a,b:/f .", "node a not found");
-    fs::create_dir(sandbox.path("cwd/a,b:")).unwrap();
-    sandbox.refuses("node cp a,b:/f .", "either the source or the destination must be on a node");
 }
 
 #[test]
