@@ -22,7 +22,7 @@ pub mod faults;
 #[cfg(test)]
 mod fixtures;
 pub mod metal;
-mod migrate;
+pub mod migrate;
 mod ops;
 pub mod plan;
 pub mod preflight;

@@ -31,6 +31,7 @@ pub mod instance;
 pub mod liveness;
 pub mod lock;
 pub mod maintenance;
+pub mod migrate;
 pub mod observe;
 pub mod plan;
 pub mod rebalance;

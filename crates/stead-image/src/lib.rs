@@ -34,6 +34,7 @@ pub mod kernel;
 pub mod kubernetes;
 mod layer;
 pub mod linuxkit;
+mod migrate;
 pub mod oci;
 pub mod overlay;
 pub mod programs;

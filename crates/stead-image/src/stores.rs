@@ -3,7 +3,7 @@
 //! Root has one store, whose built-in images every user of the host can read. A rootless user also has a store of their own, which
 //! receives the images that they build, pull or import. A name in the user's store hides the same name in the shared one.
 
-use crate::{ImageError, ImageSummary, Result, Store, build::sharing, store::Pins};
+use crate::{ImageError, ImageSummary, Result, Store, migrate, store::Pins};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -31,7 +31,7 @@ impl Stores {
     /// Opens the store that this user writes to, creating it if necessary.
     pub fn own(&self) -> Result<Store> {
         let store = Store::open(&self.own)?;
-        sharing::migrate(&store)?;
+        migrate::store(&store)?;
         Ok(store.with_pins(&self.pins))
     }
 

@@ -15,6 +15,7 @@ pub mod deletion;
 pub mod drain;
 pub mod engine_commands;
 pub mod hold;
+mod migrate;
 pub mod mover;
 mod names;
 pub mod operations;

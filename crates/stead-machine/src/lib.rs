@@ -21,6 +21,7 @@ pub mod layers;
 mod links;
 pub mod machine;
 mod markers;
+mod migrate;
 pub mod node;
 mod spec_drive;
 mod state;

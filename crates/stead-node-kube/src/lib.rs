@@ -19,6 +19,7 @@ mod database;
 mod error;
 mod health;
 mod lifecycle;
+mod migrate;
 mod network;
 mod paths;
 mod reconcile;

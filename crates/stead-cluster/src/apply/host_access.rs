@@ -1,8 +1,7 @@
 //! Checks a cluster's mounts and host routes against this host, before anything is changed.
 
-use super::machines::volumes::unmoved;
 use crate::{
-    ClusterError, Host, Record, blocking::blocking, error::RequestError, plan::desired::Desired,
+    ClusterError, Host, Record, blocking::blocking, error::RequestError, migrate, plan::desired::Desired,
     state::volumes,
 };
 use std::{fs, io, path::Path};
@@ -12,7 +11,7 @@ use stead_spec::node::Sharing;
 /// Checks the mounts and host routes, and replaces each mount's source with its real path.
 pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired) -> Result<(), ClusterError> {
     check_mounts(host, record)?;
-    keep_unmoved_volumes(host, record)?;
+    migrate::check_removals(host, record)?;
     // Another spelling of the same path must not restart a node.
     for mount in desired.nodes.iter_mut().flat_map(|node| &mut node.machine.mounts) {
         mount.source = stead_os::resolved(&mount.source);
@@ -25,21 +24,6 @@ pub(crate) async fn resolve(host: &Host, record: &Record, desired: &mut Desired)
                 .into())
         }
         Err(e) => Err(ClusterError::Network { cluster: record.spec.name.clone(), source: Box::new(e) }),
-    }
-}
-
-/// Fails if the cluster would lose a node whose disk has the only copy of a volume.
-fn keep_unmoved_volumes(host: &Host, record: &Record) -> Result<(), RequestError> {
-    let nodes = record.spec.node_names();
-    match unmoved(&host.layout(&record.spec.name)).into_iter().find(|node| !nodes.contains(node)) {
-        None => Ok(()),
-        Some(node) => Err(RequestError::Key {
-            key: "services".to_owned(),
-            reason: format!(
-                "an earlier release kept the volumes of {node} on its disk; apply the compose file once with that \
-                 service, which moves them, and remove the service afterwards"
-            ),
-        }),
     }
 }
 

@@ -11,20 +11,63 @@
 
 use crate::{ClusterError, Host, Record};
 use std::{
-    fs, io,
+    fs::{self, File},
+    io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 use stead_core::ClusterName;
 use stead_files::state;
-use stead_spec::node::Sharing;
+use stead_machine::NodeMachine;
+use stead_os::Program;
+use stead_spec::{
+    NodeSpec,
+    node::{Sharing, Volume},
+};
 
 const OWNER_PREFIX: &str = "project-";
 const EXTERNAL: &str = "external";
 const TRASH_PREFIX: &str = ".removed-";
+pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// Returns the directory that has a directory for each volume.
 pub fn root(user_dir: &Path) -> PathBuf {
     user_dir.join("volumes")
+}
+
+/// Returns the spec with which a node last started.
+pub(crate) fn last_spec(spec_dir: &Path) -> Option<NodeSpec> {
+    state::read_json(&spec_dir.join("node.json")).unwrap_or_default()
+}
+
+/// Returns where a container's volume is on the host, unless it is on the node's disk.
+pub(crate) fn host_source<'a>(
+    machine: &'a NodeMachine,
+    spec: &NodeSpec,
+    volume: &Volume,
+) -> Option<(&'a Path, Sharing)> {
+    let on_node = Path::new(volume.source.as_ref()?);
+    let index = spec.mounts.iter().position(|mount| mount.target == on_node)?;
+    Some((&machine.mounts.get(index)?.source, volume.sharing?))
+}
+
+/// Reserves a volume that no service uses, for files from a node's disk. `kind` becomes part of its name.
+pub(crate) fn new_volume(machine: &NodeMachine, kind: &str) -> Result<StoredVolume, ClusterError> {
+    // The machine's directory is `<state>/clusters/<cluster>/nodes/<node>`.
+    let root = root(machine.dir.ancestors().nth(4).unwrap_or(&machine.dir));
+    let named = |number: u32| root.join(format!("{}_{}.{kind}-{number}", machine.cluster, machine.name));
+    let volume = StoredVolume((1..).map(named).find(|path| !path.exists()).unwrap_or_default());
+    volume.reserve(&machine.cluster)?;
+    Ok(volume)
+}
+
+pub(crate) fn copy_durably(from: &Path, to: &Path) -> Result<(), ClusterError> {
+    let copy = || -> io::Result<()> {
+        let cp = Program::new("cp").args(["--archive", "--no-target-directory"]).args([from, to]);
+        cp.timeout(COPY_TIMEOUT).run().map_err(io::Error::other)?;
+        Ok(rustix::fs::syncfs(File::open(to)?)?)
+    };
+    copy().map_err(ClusterError::file("copy a volume to", to))
 }
 
 /// The directory of one volume.

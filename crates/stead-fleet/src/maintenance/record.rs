@@ -12,7 +12,7 @@ use stead_placement::snapshot::InstanceId;
 
 /// The member configuration key that holds the record.
 pub const KEY: &str = "user.stead.evacuation";
-/// The key that holds [`EvacuationRecord::uuids`]. Earlier releases refuse a record with an unknown field.
+/// The key that holds [`EvacuationRecord::uuids`].
 pub const UUIDS_KEY: &str = "user.stead.evacuation.uuids";
 /// The engine's setting that controls automatic placement on a member.
 const SCHEDULER: &str = "scheduler.instance";

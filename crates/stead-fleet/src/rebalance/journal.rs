@@ -8,7 +8,6 @@
 use crate::{instance::power::Power, observe::snapshot::Rejections};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 use std::{
     collections::BTreeMap,
     fs,
@@ -19,7 +18,7 @@ use std::{
 };
 use stead_core::{
     Failure,
-    format::{self, Format, FormatError, Stored},
+    format::{self, FormatError},
 };
 pub use stead_instance::mover::PendingRestart;
 use stead_os::{PathContext, PathError};
@@ -89,17 +88,6 @@ pub enum Entry {
     Cleared { instance: InstanceId, member: MemberName, at_s: u64 },
     /// The run finished. Moves that have no `Done` or `Failed` entry are left for the next run.
     Ended { at_s: u64 },
-}
-
-impl Stored for Entry {
-    const FORMAT: Format = Format::new("rebalance journal").migrations(&[migrate_running_to_power]);
-}
-
-/// Migrates version 1 to version 2, which replaces the boolean `running` with `power`.
-fn migrate_running_to_power(entry: &mut Map<String, Value>) {
-    if let Some(Value::Bool(running)) = entry.shift_remove("running") {
-        entry.insert("power".to_owned(), if running { "running" } else { "stopped" }.into());
-    }
 }
 
 /// A member's refusal to accept an instance.

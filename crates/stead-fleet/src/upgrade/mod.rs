@@ -5,7 +5,7 @@
 
 pub mod engine;
 pub mod host;
-mod progress;
+pub(crate) mod progress;
 
 use crate::{
     daemon::DetectError,

@@ -12,7 +12,7 @@ use stead_files::{Durability, Lock};
 use stead_os::{PathContext, PathError};
 
 #[derive(Debug)]
-pub(super) struct ProgressFile<T> {
+pub(crate) struct ProgressFile<T> {
     path: PathBuf,
     content: PhantomData<T>,
 }

@@ -21,18 +21,7 @@ pub fn share_if_builtin(store: &Store, name: &ImageName) -> Result<()> {
     Ok(())
 }
 
-/// Makes all other images private in a store that an earlier release has written.
-pub(crate) fn migrate(store: &Store) -> Result<()> {
-    store.make_private(|| {
-        let images = store.summaries()?.into_iter().filter_map(|(_, summary)| summary.ok());
-        let mut builtin: Vec<_> = images.filter(|image| is_builtin(store, &image.manifest)).collect();
-        let names: Vec<ImageName> = builtin.iter().map(|image| image.name.clone()).collect();
-        builtin.retain(|image| carried(&image.manifest).iter().all(|name| names.contains(name)));
-        Ok(builtin.into_iter().map(|image| image.name).collect())
-    })
-}
-
-fn is_builtin(store: &Store, image: &Manifest) -> bool {
+pub(crate) fn is_builtin(store: &Store, image: &Manifest) -> bool {
     let (Some(_), Ok(architecture)) = (builtin_recipe(image.name.as_str()), image.architecture.parse())
     else {
         return false;
@@ -50,7 +39,7 @@ pub(crate) fn carries_only_shared(store: &Store, image: &Manifest) -> bool {
 }
 
 /// Returns the names in the store of the images that the built-in recipe of this image's name carries.
-fn carried(image: &Manifest) -> Vec<ImageName> {
+pub(crate) fn carried(image: &Manifest) -> Vec<ImageName> {
     let architecture = image.architecture.parse().unwrap_or(Architecture::HOST);
     let names = builtin_recipe(image.name.as_str()).into_iter().flat_map(|recipe| recipe.carries);
     names.map(|name| stored_name(&name, architecture).unwrap_or(name)).collect()

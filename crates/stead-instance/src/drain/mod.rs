@@ -10,25 +10,21 @@ pub use leftovers::check_leftovers;
 pub use plan::{check_protection, plan};
 
 use crate::{
-    id_of,
+    id_of, migrate,
     mover::{Move, Mover, RestartOutcome},
     power, project_of,
     temporary::belongs_to,
-    uuid_of,
     volumes::VolumeError,
 };
 use stead_core::{engine_names::InstanceId, instance::RETURNS_TO};
 use stead_incus::{
     Client, Error,
     requests::cluster::MemberAction,
-    should_run::ShouldRun,
     types::{Config, Devices, Instance},
 };
 
 /// The key in which the engines record the member that they have evacuated an instance from.
 pub const ORIGIN: &str = "volatile.evacuate.origin";
-/// Until 0.4.0, a restore set this on each running instance before it stopped the instance.
-const WAS_RUNNING: &str = "user.stead.returns";
 /// The scheduler can place new instances on a member while it is drained.
 const MAX_ROUNDS: usize = 5;
 
@@ -149,10 +145,8 @@ pub async fn restore(mover: &Mover<'_>, member: &str) -> Result<(), DrainError> 
         if is_from(&instance, ORIGIN) {
             set_home(client, &id_of(&instance), member).await?;
         }
-        if instance.config.contains_key(WAS_RUNNING)
-            && (is_from(&instance, ORIGIN) || instance.location == member)
-        {
-            migrate_mark(client, &instance, member)
+        if is_from(&instance, ORIGIN) || instance.location == member {
+            migrate::power_mark(client, &instance, member)
                 .await
                 .map_err(failed("record that an instance should run"))?;
         }
@@ -180,15 +174,6 @@ pub async fn restore(mover: &Mover<'_>, member: &str) -> Result<(), DrainError> 
         }
     }
     forget(client, member, &[RETURNS_TO]).await.map_err(failed("clear the origin of instances"))
-}
-
-/// Replaces [`WAS_RUNNING`] with the mover's own record.
-async fn migrate_mark(client: &Client, instance: &Instance, member: &str) -> Result<(), Error> {
-    let InstanceId { project, name } = id_of(instance);
-    let record = ShouldRun { project, name, frozen: false, has_shell: false, uuid: uuid_of(instance) };
-    client.record_should_run(member, &record).await?;
-    let unset = Config::from([(WAS_RUNNING.to_owned(), String::new())]);
-    client.patch_instance(&record.project, &record.name, &unset, &Devices::new()).await
 }
 
 /// Removes each of `keys` that names `member` from all instances. Tries every instance, and returns the first error.
@@ -286,7 +271,7 @@ mod tests {
         let fake = Fake::cluster(Dialect::Incus, 3).start();
         let all = [
             (away("runs", "node1", &[]), true, ("node1", "Running")),
-            (away("was-stopped", "node1", &[WAS_RUNNING]), false, ("node1", "Running")),
+            (away("was-stopped", "node1", &[migrate::WAS_RUNNING]), false, ("node1", "Running")),
             (away("rests", "node1", &[]), false, ("node1", "Stopped")),
             (away("other", "node3", &[]), true, ("node2", "Running")),
         ];

@@ -3,7 +3,7 @@
 //! Stead keeps a volume in `POOL/stead-kept/LABEL`, which has the layout of a pool. The engines ignore that directory.
 
 use crate::{
-    id_from_host_name,
+    id_from_host_name, migrate,
     shell::to_argv,
     temporary::{COPY_PREFIX, ORIGINAL_PREFIX},
     volume_path,
@@ -18,8 +18,6 @@ const KEPT: &str = "stead-kept";
 pub(super) const BEFORE_MOVE: &str = "before-move";
 /// The suffix of a label while its directory is being filled or deleted. An instance's name has no dot.
 const SCRATCH: &str = ".tmp";
-/// Earlier releases gave a volume this prefix while they deleted it.
-const SET_ASIDE: &str = ".stead-left-";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VolumePath {
@@ -98,7 +96,7 @@ impl VolumePath {
 
     /// Returns the instance whose data the volume has. A power cut can leave it under a temporary name.
     pub(super) fn instance(&self) -> InstanceId {
-        let InstanceId { project, name } = id_from_host_name(self.name.trim_start_matches(SET_ASIDE));
+        let InstanceId { project, name } = id_from_host_name(migrate::volume_name(&self.name));
         let plain = name.strip_prefix(COPY_PREFIX).or(name.strip_prefix(ORIGINAL_PREFIX)).unwrap_or(&name);
         InstanceId { name: plain.to_owned(), project }
     }

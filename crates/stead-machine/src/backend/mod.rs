@@ -251,7 +251,7 @@ fn live(backend: Backend, what: &'static str) -> Result<&'static dyn LiveControl
 
 /// Returns the startup timeouts for a node on the given backend and accelerator.
 pub fn startup_timeouts(backend: Backend, accelerator: Option<Accelerator>) -> StartupTimeouts {
-    // Specs written by the first release do not record an accelerator, so assume that the machine may be emulated.
+    // A QEMU machine with an unknown accelerator may be emulated.
     let is_unknown = backend == Backend::Qemu && accelerator.is_none();
     if is_unknown || accelerator == Some(Accelerator::Tcg) { EMULATED } else { profile(backend).timeouts }
 }

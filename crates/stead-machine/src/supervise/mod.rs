@@ -65,10 +65,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Returns [`MachineError::AlreadyRunning`] if another supervisor holds the lock. Otherwise reports a failed start, a
 /// crash or a failed cleanup.
 pub fn run(mut spec: Machine, tied: bool) -> Result<(), MachineError> {
-    if spec.backend.has_kernel() && spec.accelerator.is_none() {
-        // Specs from the first release left the choice of accelerator to the supervisor.
-        spec.accelerator = backend::accelerator(spec.backend, &backend::observe(&spec.dir));
-    }
+    crate::migrate::accelerator(&mut spec);
     let dir = &spec.dir;
     let ended = runtime(dir)?.block_on(supervise(&spec, tied));
     if tied && !daemon::has_starter() {

@@ -2,7 +2,6 @@
 
 pub mod api_balancer;
 mod api_service;
-mod dns_port;
 pub mod load_balancer;
 mod network_policy;
 pub mod pod_network;

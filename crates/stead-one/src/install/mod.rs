@@ -8,7 +8,7 @@
 //! The directory layouts follow `install.sh` from OpenNebula 5.8 to 7.4, which gives each hypervisor its own copy of
 //! the shared files.
 
-mod legacy;
+mod migrate;
 
 use crate::{driver::Driver, monitor::Probe, quoting::single_quoted, scripts::SCRIPTS};
 use serde::Serialize;
@@ -97,7 +97,7 @@ impl Step {
                 let mut below =
                     target.iter().skip_while(|part| *part == "..").filter_map(|part| part.to_str());
                 let is_source = |directory: &str| {
-                    legacy::SOURCES.contains(&directory)
+                    migrate::SOURCES.contains(&directory)
                         || directory
                             .split(['-', '.'])
                             .next()
@@ -320,7 +320,7 @@ pub fn inspect_with_layout(remotes: &Path, layout: Layout) -> Inspection {
         let name = Path::new(shared.file).file_name().unwrap_or_default();
         let paths = REFERENCES.iter().map(|driver| shared.path_for(driver));
         let mut paths =
-            paths.chain(legacy::SOURCES.map(|directory| Path::new("im").join(directory).join(name)));
+            paths.chain(migrate::SOURCES.map(|directory| Path::new("im").join(directory).join(name)));
         match paths.find(|path| remotes.join(path).is_file()) {
             Some(path) => found.sources.push((*shared, path)),
             None if shared.required => {
@@ -422,7 +422,7 @@ pub const LXDRC: &str = "\
 
 /// Applies the steps and returns the changes. Running it again changes nothing. Stops at the first I/O error.
 pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallError> {
-    let mut changed: Vec<Change> = legacy::upgrade(remotes)?.into_iter().map(Change::Installed).collect();
+    let mut changed: Vec<Change> = migrate::upgrade(remotes)?.into_iter().map(Change::Installed).collect();
     for step in steps {
         let path = remotes.join(step.path());
         let parent = path.parent().unwrap_or(remotes);
@@ -482,7 +482,7 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
 /// Stops at the first I/O error.
 pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
     let mut removed = Vec::new();
-    for step in legacy::steps().into_iter().chain(LAYOUTS.into_iter().flat_map(all_steps)) {
+    for step in migrate::steps().into_iter().chain(LAYOUTS.into_iter().flat_map(all_steps)) {
         let path = remotes.join(step.path());
         if step.is_installed(remotes) {
             fs::remove_file(&path).at("remove", &path)?;

@@ -138,7 +138,7 @@ pub(crate) fn irreversible_failure(scenario: &Scenario, history: &History) -> Op
 fn run_checks(scenario: &Scenario, history: &History, is_selected: fn(&dyn Check) -> bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     for check in configured(&scenario.checks).filter(|check| is_selected(check.as_ref())) {
-        // A history without them is from an earlier release or an interrupted run.
+        // An interrupted run has not read the nodes' logs.
         let lacks_services = check.topic() == Topic::Services && history.services.is_none();
         if lacks_services && !check.is_requested() {
             continue;

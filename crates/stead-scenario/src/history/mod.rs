@@ -77,7 +77,7 @@ pub struct History {
     /// Whether the nodes intercepted the system calls of services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub watches_calls: bool,
-    /// `None` until the nodes' logs have been read, and in the histories of releases up to 0.3.0.
+    /// `None` unless the nodes' logs have been read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<Services>,
     /// Sorted by their start.
@@ -101,7 +101,7 @@ pub struct InjectedFault {
     pub description: String,
     /// When Stead began to inject the fault.
     pub start_us: u64,
-    /// When the fault was in effect on all its targets. Releases up to 0.3.0 stored neither this nor `parts`.
+    /// When the fault was in effect on all its targets. `None` if that was not observed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied_us: Option<u64>,
     pub end_us: u64,

@@ -1,7 +1,5 @@
 //! The settings of a node that boots a container image.
 
-use super::NodeSpec;
-use crate::{privileges::Privileges, program::Program};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::{Component, Path};
@@ -63,20 +61,6 @@ pub enum Sharing {
 impl Sharing {
     /// The directory in a named volume's `source` that has its files.
     pub const DATA: &str = "data";
-}
-
-impl NodeSpec {
-    /// Returns the writable volumes of a compose service that a release up to 0.4.0 has converted. They are all on the
-    /// node's disk, and the spec does not show which of them are named volumes or bind mounts.
-    pub fn unmoved_volumes(&self) -> Vec<&Volume> {
-        // Later releases always set the program's capabilities.
-        let is_earlier = self.system.services.first().is_some_and(|service| {
-            service.command.first().is_some_and(|program| program == Program::LAUNCHER)
-                && !service.command.iter().any(|word| word.starts_with(Privileges::CAPABILITIES_OPTION))
-        });
-        let volumes = self.container.iter().filter(|_| is_earlier).flat_map(|container| &container.volumes);
-        volumes.filter(|volume| !volume.read_only && !volume.tmpfs && volume.sharing.is_none()).collect()
-    }
 }
 
 impl Container {

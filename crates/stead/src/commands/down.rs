@@ -11,9 +11,10 @@ use clap::Args;
 use std::{path::Path, time::Instant};
 use stead_cluster::{
     Capability, Cluster, ClusterError, LockedCluster,
-    apply::machines::volumes::{keep_anonymous, unmoved, with_anonymous},
+    apply::machines::volumes::{keep_anonymous, with_anonymous},
     down,
     down::DownMode,
+    migrate::nodes_with_volumes,
     plan::Deletion,
     state::volumes::{self, StoredVolume},
 };
@@ -123,7 +124,7 @@ impl Down {
 
     fn check(&self, cluster: &Cluster, mode: DownMode) -> Result<()> {
         down::check_mode(cluster, mode)?;
-        let nodes = Vec::from_iter(unmoved(&cluster.layout).iter().map(ToString::to_string));
+        let nodes = Vec::from_iter(nodes_with_volumes(&cluster.layout).iter().map(ToString::to_string));
         if mode != DownMode::Delete || self.volumes || nodes.is_empty() {
             return Ok(());
         }

@@ -17,7 +17,7 @@ mod resume;
 pub use apply::{Context, Event, Report, plan, rehearse_only, upgrade};
 pub use error::EngineUpgradeError;
 pub use plan::{InstallMethod, Plan, Step, UpgradeOptions, join_names};
-pub use progress::progress_path;
+pub(crate) use progress::Progress;
 pub use rehearsal::Rehearsal;
 
 use super::World;

@@ -13,11 +13,12 @@ use stead_core::{FailureKind, ImageName, text::one_line};
 use stead_fleet::{
     audit::Action,
     lock::LockError,
+    migrate::engine_upgrade_path,
     upgrade::{
         engine,
         engine::{
             Context, EngineUpgradeError, Event, InstallMethod, Rehearsal, Report, Step, UpgradeOptions,
-            join_names, progress_path,
+            join_names,
         },
     },
 };
@@ -108,7 +109,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         Some(client) => fingerprint_of(client).await?,
         None => args.target.resolve(app).fingerprint().await?,
     };
-    let progress = progress_path(&directory(app), &fingerprint, &args.target.label(), client.is_some())
+    let progress = engine_upgrade_path(&directory(app), &fingerprint, &args.target.label(), client.is_some())
         .map_err(EngineUpgradeError::Progress)?;
     let is_begun = progress.exists() && !args.restart;
     let cluster = args.target.cluster.as_ref();

@@ -1,4 +1,4 @@
-//! Moves an edited Corefile from port 1053 to port 53.
+//! Converts what earlier releases have stored in a cluster: an edited Corefile moves from port 1053 to port 53.
 //!
 //! CoreDNS listens on port 53, as in a kubeadm cluster, because NetworkPolicies match the pod's port and not the
 //! Service's. Earlier images used port 1053. An upgrade keeps a Corefile that the user has edited, so the port in it

@@ -1,4 +1,4 @@
-//! Converts what earlier releases have stored for a cluster into the current types.
+//! Builds the fault list of a cluster that was created before there was one.
 
 use crate::{Layout, Record, state::faults::FaultList};
 use stead_network::faults::{self, Partition, Schedule, Wire};
