@@ -93,6 +93,7 @@ build_release() { # COMMIT DIRECTORY
 input_releases() {
   local releases=${STEAD_TEST_RELEASES:-$user_cache/stead-releases} record commit
   for record in releases/*/; do
+    [ -d "$record/state" ] || continue
     commit=$(basename "$record")
     # The image is built last, so it marks a complete build.
     [ ! -e "$releases/$commit/state/images/images/incus-node" ] || continue

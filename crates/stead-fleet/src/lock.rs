@@ -357,4 +357,9 @@ mod tests {
         taken_over.release(&client).await.unwrap();
         assert_eq!(holder().await, None);
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Holder>("fleet-lock.");
+    }
 }

@@ -562,4 +562,9 @@ mod tests {
             (None, Some(image))
         );
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Delivered>("metal-delivered.");
+    }
 }

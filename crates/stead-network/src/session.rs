@@ -185,3 +185,13 @@ fn is_last_process() -> bool {
         .filter(|process| namespace(&process.path()).is_ok_and(|theirs| theirs == own));
     inside.count() <= 1
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<State>("session.");
+    }
+}

@@ -116,4 +116,9 @@ mod tests {
         assert_eq!(journal.read(), Phase::Member);
         assert!(journal.write(Phase::Removed).unwrap_err().to_string().contains("upgrade Stead"));
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Content>("bootstrap.");
+    }
 }

@@ -34,7 +34,7 @@ const MIN_FREE_SPACE: Bytes = Bytes::mib(1);
 pub struct Record {
     data: u64,
     storage: u64,
-    /// The member that the disks belong to. Records written by older releases lack this field.
+    /// The member that the disks belong to, if it is known.
     #[serde(default)]
     owner: Option<Owner>,
 }
@@ -331,5 +331,10 @@ mod tests {
         assert!(!disks[1].path.exists(), "the failed start created a disk");
         fs::remove_file(volumes[0].path.join(RECORD_FILE)).unwrap();
         assert_eq!(open().unwrap().1, History::None);
+    }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Record>("pod-volume.");
     }
 }

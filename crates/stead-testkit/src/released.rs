@@ -1,7 +1,7 @@
 //! The stored documents of earlier releases, as recorded in `releases/`.
 //!
-//! A fixture (`<commit>/state/<name>`) is a document that a release wrote. `releases/README.md` explains how to record a
-//! release.
+//! A fixture is a document that a release wrote (`<commit>/state/<name>`), or one that follows its definition of the
+//! format (`<commit>/written/<name>`). `releases/README.md` explains both.
 
 use serde_json::Value;
 use std::{
@@ -24,7 +24,8 @@ fn releases() -> Vec<(String, PathBuf)> {
 
 /// Returns the released commits in alphabetical order.
 pub fn commits() -> Vec<String> {
-    let mut commits: Vec<String> = releases().into_iter().map(|(commit, _)| commit).collect();
+    let recorded = releases().into_iter().filter(|(_, directory)| directory.join("state").exists());
+    let mut commits: Vec<String> = recorded.map(|(commit, _)| commit).collect();
     commits.sort();
     commits
 }
@@ -58,8 +59,10 @@ impl Recording {
 /// Returns the path and content of every fixture whose name starts with `prefix`, from all releases.
 #[track_caller]
 pub fn fixtures(prefix: &str) -> Vec<(PathBuf, String)> {
-    let files =
-        releases().into_iter().filter_map(|(_, directory)| fs::read_dir(directory.join("state")).ok());
+    let directories = releases()
+        .into_iter()
+        .flat_map(|(_, directory)| ["state", "written"].map(|kind| directory.join(kind)));
+    let files = directories.filter_map(|directory| fs::read_dir(directory).ok());
     let named =
         files.flatten().flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     let read = |path: PathBuf| (path.clone(), fs::read_to_string(path).expect("a fixture is text"));
@@ -69,20 +72,23 @@ pub fn fixtures(prefix: &str) -> Vec<(PathBuf, String)> {
     found
 }
 
-/// Asserts that every fixture with this prefix loads as `T` without losing a value. Also asserts that the fixture is
-/// rejected if its format version is raised.
+/// Asserts that every document in the fixtures with this prefix loads as `T` without losing a value. Also asserts that it
+/// is rejected if its format version is raised.
 #[track_caller]
 pub fn assert_opens<T: Stored>(prefix: &str) {
     for (path, text) in fixtures(prefix) {
         let path = path.display();
-        let value: T = format::decode(&text).unwrap_or_else(|e| panic!("{path}: {e}"));
-        let mut original: Value = serde_json::from_str(&text).expect("the fixture is valid JSON");
-        T::FORMAT.upgrade(&mut original).expect("the fixture can be migrated");
-        let written = format::encode(&value).expect("the value can be encoded");
-        assert_eq!(first_loss(&original, &written), None, "{path} lost this value");
-        original[VERSION_KEY] = (T::FORMAT.version() + 1).into();
-        let newer = format::decode::<T>(original.to_string());
-        assert!(matches!(newer, Err(FormatError::Newer(_))), "{path} is accepted with a newer version");
+        // A journal has one document in each line.
+        for document in serde_json::Deserializer::from_str(&text).into_iter::<Value>() {
+            let mut original = document.expect("the fixture is valid JSON");
+            let value: T = format::decode(original.to_string()).unwrap_or_else(|e| panic!("{path}: {e}"));
+            T::FORMAT.upgrade(&mut original).expect("the fixture can be migrated");
+            let written = format::encode(&value).expect("the value can be encoded");
+            assert_eq!(first_loss(&original, &written), None, "{path} lost this value");
+            original[VERSION_KEY] = (T::FORMAT.version() + 1).into();
+            let newer = format::decode::<T>(original.to_string());
+            assert!(matches!(newer, Err(FormatError::Newer(_))), "{path} is accepted with a newer version");
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Checks that only the places listed in docs/contributing/extending.md name a specific backend or engine, that
-//! only `stead-http` resolves host names, and that few places have an engine delete data.
+//! only `stead-http` resolves host names, that few places have an engine delete data, and that each stored type has a fixture.
 
 use std::{
     collections::BTreeSet,
@@ -162,4 +162,25 @@ fn engines_delete_data_only_for_the_listed_files() {
     assert!(deleting.contains(DELETE_ON_ENGINES[0]));
     deleting.retain(|path| !DELETE_ON_ENGINES.iter().any(|allowed| path.starts_with(allowed)));
     assert!(deleting.is_empty(), "{deleting:?} must delete through a function that takes evidence");
+}
+
+#[test]
+fn every_stored_type_opens_its_fixtures() {
+    let read = |path: &str| fs::read_to_string(top().join("crates").join(path)).expect("a source");
+    let shared = read("stead/tests/it/interface/stored.rs");
+    let mut checked = 0;
+    for (path, text) in shipped() {
+        let prefix = format!("assert_opens::<{}::", path.split('/').next().unwrap().replace('-', "_"));
+        for rest in text.split("Stored for ").skip(1).filter(|rest| !rest.starts_with("Plain<")) {
+            let name = rest.split(' ').next().unwrap();
+            let is_shared = |line: &str| line.contains(&prefix) && line.contains(&format!("::{name}>"));
+            let is_beside = read(&path).contains(&format!("assert_opens::<{name}>"));
+            assert!(
+                is_beside || shared.lines().any(is_shared),
+                "no test opens a fixture of {name} in {path}"
+            );
+            checked += 1;
+        }
+    }
+    assert!(checked > 50, "found only {checked} stored types");
 }

@@ -165,3 +165,8 @@ pub fn serve_cache(settings: PathBuf, stream: TcpStream) -> BoxFuture<'static, (
         }
     })
 }
+
+#[test]
+fn stored_documents_open() {
+    stead_testkit::released::assert_opens::<Remembered>("downloads.");
+}

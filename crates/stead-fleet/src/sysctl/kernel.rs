@@ -336,4 +336,9 @@ mod tests {
         }
         assert_eq!(of("65530", "free", "loaded").fixed_limits().to_record(), None);
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Kernel>("kernel.");
+    }
 }

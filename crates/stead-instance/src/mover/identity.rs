@@ -108,3 +108,13 @@ pub(super) fn has_run(instance: &Instance) -> bool {
     let at = &instance.last_used_at;
     !(at.is_empty() || ["0001-", "1970-"].iter().any(|never| at.starts_with(never)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<SavedSettings>("move-settings.");
+    }
+}

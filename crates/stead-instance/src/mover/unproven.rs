@@ -75,3 +75,13 @@ impl Mover<'_> {
         Ok(self.rewrite(&id.project, &id.name, released).await?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Unproven>("unproven.");
+    }
+}

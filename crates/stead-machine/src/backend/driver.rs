@@ -259,3 +259,13 @@ pub(crate) trait Prepared {
     /// Boots the machine. The guest is killed if the supervisor exits.
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>>;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Traffic>("traffic.");
+    }
+}

@@ -255,4 +255,9 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<ClusterKeys>("kubernetes-keys.");
+    }
 }

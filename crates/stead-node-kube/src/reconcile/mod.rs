@@ -201,3 +201,13 @@ impl Member {
         if record == before { Ok(()) } else { record.save(api).await }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Record>("kubernetes-applied.");
+    }
+}

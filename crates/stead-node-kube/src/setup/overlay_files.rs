@@ -169,4 +169,9 @@ mod tests {
         assert!(!node.path().join(login).exists() && node.path().join(audit).exists());
         assert_eq!(fs::read(node.path().join(key)).unwrap(), b"the cluster's key");
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Record>("overlay-files.");
+    }
 }

@@ -266,4 +266,9 @@ mod tests {
         rc.vnc.allow_no_password = true;
         assert_eq!(build(&rc, "").unwrap().command, ["/bin/login"]);
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Spec>("one-console.");
+    }
 }

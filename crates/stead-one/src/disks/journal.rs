@@ -158,4 +158,9 @@ mod tests {
         assert!(error.ends_with("upgrade Stead"), "{error}");
         assert_eq!(fs::read_to_string(dir.path().join("journal")).unwrap(), text);
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Entry>("one-disks.");
+    }
 }

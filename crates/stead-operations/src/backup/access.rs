@@ -317,4 +317,9 @@ mod tests {
         current.limit_to(&Access::of(&[object("ServiceAccount", "ci"), binding(&[ann])]));
         assert_eq!(current.plan(&restored), plan);
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Access>("access-before-restore.");
+    }
 }

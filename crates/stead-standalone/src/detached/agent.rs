@@ -124,3 +124,13 @@ pub(super) fn member_agent_endpoint(member: &Member) -> Result<(AgentEndpoint, I
     let agent = member.agent.clone().into_agent_spec((Ipv6Addr::UNSPECIFIED, AGENT_PORT).into());
     Ok((AgentEndpoint { port: free_port()?, agent }, member.client.clone()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<AgentAccess>("standalone-access.");
+    }
+}

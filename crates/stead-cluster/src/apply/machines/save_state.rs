@@ -185,3 +185,13 @@ fn unpack(mut archive: File, disk: &MachineDisk, dir: &Path) -> io::Result<()> {
     fs::rename(&part, &disk.path)?;
     File::open(dir)?.sync_all()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Intent>("saving-state.");
+    }
+}

@@ -251,3 +251,13 @@ impl InstanceRebuild<'_> {
         Ok(cleared.map_err(request_failed("update the instance's copy"))?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Saved>("rebuild-restore.");
+    }
+}

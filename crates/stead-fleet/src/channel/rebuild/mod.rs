@@ -579,4 +579,9 @@ mod tests {
         let long = name_of_copy(&"a".repeat(63));
         assert_eq!((long.len(), long.ends_with("a-before")), (63, true));
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<RebuildRecord>("rebuild.");
+    }
 }

@@ -71,4 +71,9 @@ mod tests {
         let progress: Progress = format::decode(stored).unwrap();
         assert_eq!(progress.previous, Some("/backups/old".into()));
     }
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Progress>("database-restore.");
+    }
 }

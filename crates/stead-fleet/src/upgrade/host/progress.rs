@@ -45,3 +45,13 @@ pub fn member_in_downtime(directory: &Path, cluster: &str, options: &UpgradeOpti
 pub(super) fn file(directory: &Path, cluster: &str) -> ProgressFile<Progress> {
     ProgressFile::new(directory.join(format!("{cluster}.{EXTENSION}")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<Progress>("host-upgrade.");
+    }
+}

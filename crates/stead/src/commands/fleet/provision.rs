@@ -265,3 +265,13 @@ fn show(app: &App, id: &InstanceId, steps: &[Step], json: bool) -> Result<Exit> 
     }
     Ok(Exit::SUCCESS)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_documents_open() {
+        stead_testkit::released::assert_opens::<InstanceConnection>("instance-connection.");
+    }
+}

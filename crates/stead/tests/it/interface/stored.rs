@@ -32,6 +32,9 @@ fn state_of_clusters_opens() {
     assert_opens::<stead_machine::MachineState>("node-state.");
     assert_opens::<stead_spec::NodeSpec>("node-spec.");
     assert_opens::<stead_spec::Manifest>("image-manifest.");
+    assert_opens::<stead_spec::node::NamespaceBoot>("namespace-boot.");
+    assert_opens::<stead_spec::metal::ImageContents>("metal-image.");
+    assert_opens::<stead_spec::metal::Ticket>("metal-ticket.");
 }
 
 #[test]
@@ -42,7 +45,8 @@ fn state_of_standalone_machines_opens() {
 
 #[test]
 fn state_of_fleets_opens() {
-    assert_opens::<stead_fleet::remote::Remote>("remote.");
+    assert_opens::<stead_incus::remote::Remote>("remote.");
+    assert_opens::<stead_incus::should_run::ShouldRun>("should-run.");
     assert_opens::<stead_fleet::maintenance::record::EvacuationRecord>("evacuation.");
     assert_opens::<stead_fleet::channel::record::Record>("channel.");
     assert_opens::<stead_incus::quorum::MemberList>("fleet-members.");
