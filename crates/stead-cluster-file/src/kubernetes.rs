@@ -292,7 +292,7 @@ impl ClusterSpec {
         let absent = Kubernetes::default();
         let options = self.kubernetes.as_ref().unwrap_or(&absent);
         let nodes: Vec<ResolvedNode> = self.resolve().into_iter().filter(|node| node.is_member).collect();
-        let Some(lan) = self.networks.first() else {
+        let Some(lan) = self.engine_network() else {
             return fail("networks", "Kubernetes requires at least one network".to_owned());
         };
         if let Some(version) = &options.version {
@@ -320,7 +320,7 @@ impl ClusterSpec {
         if options.registry == Some(0) {
             return fail("registry", "0 is not a valid port".to_owned());
         }
-        let first = nodes.first().and_then(|node| node.nics.first()).zip(families.first());
+        let first = nodes.first().and_then(|node| self.engine_nic(node)).zip(families.first());
         let serves = first
             .and_then(|(nic, family)| nic.addresses.iter().map(IpNet::addr).find(|a| family.contains(a)));
         let registry = options.registry.zip(serves);
@@ -339,7 +339,7 @@ impl ClusterSpec {
             };
             let default = if control_plane && workers { vec![taint] } else { Vec::new() };
             let address = |family: &IpFamily| {
-                let all = node.nics.first()?.addresses.iter().map(IpNet::addr);
+                let all = self.engine_nic(node)?.addresses.iter().map(IpNet::addr);
                 all.into_iter().find(|a| family.contains(a))
             };
             // Give each node only the options for the components that it runs, so that changing other options does not
@@ -654,10 +654,10 @@ fn load_balancers(
     families: &[IpFamily],
     nodes: &[ResolvedNode],
 ) -> Result<Vec<IpNet>, KeyError> {
-    let Some(lan) = spec.networks.first() else { return Ok(Vec::new()) };
+    let Some(lan) = spec.engine_network() else { return Ok(Vec::new()) };
     let prefixes: Vec<IpNet> = prefixes_of(lan).map(|(_, prefix)| prefix).collect();
     let host = lan.host_addresses().into_iter().map(|a| (a.addr(), "the host's address".to_owned()));
-    let of_nodes = nodes.iter().filter_map(|n| Some((&n.name, n.nics.first()?)));
+    let of_nodes = nodes.iter().filter_map(|n| Some((&n.name, spec.engine_nic(n)?)));
     let of_nodes = of_nodes.flat_map(|(name, nic)| {
         nic.addresses.iter().map(move |a| (a.addr(), format!("the address of {name}")))
     });

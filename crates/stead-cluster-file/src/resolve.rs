@@ -233,6 +233,17 @@ impl ClusterSpec {
         entries.into_iter().enumerate().map(resolved).collect()
     }
 
+    /// Returns the network on which the engine's members reach each other.
+    pub fn engine_network(&self) -> Option<&Network> {
+        self.networks.first()
+    }
+
+    /// Returns a node's interface on the [engine's network](Self::engine_network).
+    pub fn engine_nic<'a>(&self, node: &'a ResolvedNode) -> Option<&'a ResolvedNic> {
+        let network = self.engine_network()?;
+        node.nics.iter().find(|nic| nic.network == network.name)
+    }
+
     /// Returns the `machine` keys that the file sets for a node, directly or through the cluster or its role.
     pub fn machine_of(&self, node: &ResolvedNode) -> MachineDefaults {
         self.merged_machine(&node.role, self.entry(&node.name))

@@ -15,7 +15,7 @@ use crate::{
 };
 use futures_util::future::join_all;
 use std::{collections::BTreeSet, time::Duration};
-use stead_core::{EngineFacts, NodeName};
+use stead_core::{EngineFacts, EngineKind, NodeName};
 use stead_files::state;
 use stead_spec::{agent::NodeStatus, node::EngineRole};
 use tokio::sync::Mutex;
@@ -159,11 +159,7 @@ impl MemberSteps {
     /// Fails if removing a running member of Incus or LXD would delete a safety copy that may be needed.
     async fn check_kept(&self, node: &NodeName, how: Removal) -> Result<(), ClusterError> {
         let NodeSteps { cluster, desired, .. } = &self.nodes;
-        match desired
-            .engine
-            .facts()
-            .filter(|_| how == Removal::Evacuate && state_disk::has_pools(desired.engine))
-        {
+        match pool_engine(desired.engine_of(node)).filter(|_| how == Removal::Evacuate) {
             Some(engine) => Box::pin(Moves::check_kept(cluster, node, engine)).await,
             None => Ok(()),
         }
@@ -176,7 +172,7 @@ impl MemberSteps {
         through: &stead_agent::Client,
     ) -> Result<Option<Moves<'a>>, ClusterError> {
         let NodeSteps { cluster, desired, .. } = &self.nodes;
-        match desired.engine.facts().filter(|_| state_disk::has_pools(desired.engine)) {
+        match pool_engine(desired.engine_of(node)) {
             Some(engine) => Box::pin(Moves::if_occupied(cluster, node, through, engine)).await,
             None => Ok(None),
         }
@@ -199,7 +195,7 @@ impl MemberSteps {
             record.leaving.insert(node.clone(), through.clone());
             self.save(&record)?;
         }
-        if how != Removal::Force && desired.engine.has_control_planes() {
+        if how != Removal::Force && desired.engine_of(node).has_control_planes() {
             agent = kubernetes::prepare_drain(&agent, node, events).await;
         }
         if how != Removal::Force {
@@ -214,7 +210,7 @@ impl MemberSteps {
         self.check_kept(node, how).await?;
         let spec_dir = cluster.layout.node_spec_dir(node);
         if how == Removal::Evacuate
-            && !desired.engine.has_control_planes()
+            && !desired.engine_of(node).has_control_planes()
             && let Ok(own) = self.nodes.agent(node).await
         {
             members::vacate(node, &spec_dir, &own).await?;
@@ -253,7 +249,7 @@ impl MemberSteps {
                     (self.nodes.agent(through).await?, &self.nodes.desired(through)?.machine);
                 let through = Peer { machine, agent: &member_agent };
                 // The agents repeat this without shell access, and report what is still wrong.
-                if state_disk::has_pools(self.nodes.desired.engine)
+                if state_disk::has_pools(self.nodes.desired.engine_of(node))
                     && let Ok(Some(moves)) = Box::pin(Moves::connect(&self.nodes.cluster, node)).await
                 {
                     let _ = moves.restore().await;
@@ -265,7 +261,7 @@ impl MemberSteps {
                     (self.nodes.agent(through).await?, &self.nodes.desired(through)?.machine);
                 let through = Peer { machine, agent: &member_agent };
                 let options = JoinOptions {
-                    engine: self.nodes.desired.engine,
+                    engine: self.nodes.desired.engine_of(node),
                     rejoin: *rejoin,
                     worker: *worker,
                     deletes: &self.deletes,
@@ -291,7 +287,13 @@ impl MemberSteps {
         let wait = members::await_member(watch);
         match heartbeat::is_missing(&status).then(|| self.hastening.try_lock()) {
             Some(Ok(_lock)) => {
-                heartbeat::hasten(wait, watch.agent, self.nodes.desired.engine, Duration::ZERO).await
+                heartbeat::hasten(
+                    wait,
+                    watch.agent,
+                    self.nodes.desired.engine_of(&watch.machine.name),
+                    Duration::ZERO,
+                )
+                .await
             }
             _ => wait.await,
         }
@@ -310,7 +312,9 @@ impl MemberSteps {
         ClusterError::all(all.into_iter().filter_map(Result::err).collect())?;
         let peers: Vec<Peer<'_>> = agents.iter().map(|(machine, agent)| Peer { machine, agent }).collect();
         let clients: Vec<_> = peers.iter().map(|peer| peer.agent).collect();
-        forwarding::wait(&clients, &statuses, self.nodes.desired.engine).await;
+        if let Some(first) = nodes.first() {
+            forwarding::wait(&clients, &statuses, self.nodes.desired.engine_of(first)).await;
+        }
         members::await_steady(&peers).await?;
         let spec = self.record.lock().await.spec.clone();
         let members = self.kubernetes_members().await?;
@@ -362,10 +366,8 @@ impl MemberSteps {
     pub(crate) async fn act(&self, action: &Action) -> Result<(), StepError> {
         use Action::{AwaitAgent, AwaitMember, Join, Readmit};
         let desired = &self.nodes.desired;
-        let engine = desired
-            .engine
-            .facts()
-            .filter(|_| state_disk::has_pools(desired.engine) && desired.power.is_none());
+        let node = action.node().filter(|_| desired.power.is_none());
+        let engine = node.and_then(|node| pool_engine(desired.engine_of(node)));
         let step = Box::pin(self.execute(action));
         match (action, engine) {
             (
@@ -412,4 +414,9 @@ impl MemberSteps {
         }
         Ok(())
     }
+}
+
+/// Returns the facts of Incus and LXD, and `None` for the other engines.
+fn pool_engine(engine: EngineKind) -> Option<&'static EngineFacts> {
+    engine.facts().filter(|_| state_disk::has_pools(engine))
 }

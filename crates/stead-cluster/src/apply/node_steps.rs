@@ -72,7 +72,7 @@ impl NodeSteps {
             events: events.clone(),
             agents: Mutex::default(),
             cleans_up: true,
-            starts: StartLimiter::new(desired.engine, available_parallelism().map_or(1, NonZero::get)),
+            starts: StartLimiter::new(desired.engine(), available_parallelism().map_or(1, NonZero::get)),
             remote_members: BTreeMap::new(),
             has_stopped_workloads: AtomicBool::new(false),
             desired,
@@ -235,14 +235,12 @@ impl NodeSteps {
 
     /// Syncs the disks of the members that remain, because the engine does not sync the instances that it has moved there.
     pub(crate) async fn sync_pools(&self) {
-        let members = self
-            .desired
-            .nodes
-            .iter()
-            .filter(|want| want.spec.engine.is_some() && state_disk::has_pools(self.desired.engine));
+        let members = self.desired.nodes.iter().filter(|want| {
+            want.spec.engine.is_some() && state_disk::has_pools(self.desired.engine_of(&want.machine.name))
+        });
         let agents = self.agents_of(&Vec::from_iter(members.map(|want| want.machine.name.clone()))).await;
         // A member that does not respond has received nothing.
-        join_all(agents.iter().map(|agent| pools::sync(agent, self.desired.engine))).await;
+        join_all(agents.iter().map(|agent| pools::sync(agent, self.desired.engine_of(agent.node())))).await;
     }
 
     async fn await_peers(&self, nodes: &[NodeName]) {
@@ -254,7 +252,12 @@ impl NodeSteps {
         });
         let (agents, statuses): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().flatten().unzip();
         if agents.len() * 2 > nodes.len() {
-            forwarding::wait(&agents.iter().collect::<Vec<_>>(), &statuses, self.desired.engine).await;
+            forwarding::wait(
+                &agents.iter().collect::<Vec<_>>(),
+                &statuses,
+                self.desired.engine_of(&nodes[0]),
+            )
+            .await;
         }
     }
 

@@ -174,7 +174,7 @@ pub(crate) async fn with_engines(
 
 /// Asks the engine about the data that the plan for `desired` would put at risk.
 pub(crate) async fn losses(observed: &mut Observed, agents: &Agents, desired: &Desired) {
-    let Some(engine) = desired.engine.facts().filter(|_| !observed.members.is_empty()) else { return };
+    let Some(engine) = desired.engine().facts().filter(|_| !observed.members.is_empty()) else { return };
     let plan = plan::plan(desired, observed);
     let timeout = if desired.power.is_some() { records::QUICK_TIMEOUT } else { LIST_TIMEOUT };
     if plan.abandoned(desired, observed).next().is_some() {
@@ -184,7 +184,7 @@ pub(crate) async fn losses(observed: &mut Observed, agents: &Agents, desired: &D
         Some(goal) => matches!(goal.power, Power::Off | Power::Reboot(_)),
         None => plan.restarted().next().is_some(),
     };
-    if is_clean && state_disk::has_pools(desired.engine) {
+    if is_clean && state_disk::has_pools(desired.engine()) {
         let found =
             records::of_members(observed, agents, engine, records::EPHEMERAL, records::QUICK_TIMEOUT).await;
         observed.ephemeral = found.unwrap_or_default();

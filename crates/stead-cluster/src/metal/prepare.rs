@@ -13,7 +13,7 @@ use crate::{
     error::RequestError,
     plan::{
         desired,
-        desired::{Desired, DesiredNode, Inputs, agent_address},
+        desired::{Desired, DesiredNode, EngineGroup, Inputs, agent_address},
     },
     state::identities::Pki,
 };
@@ -200,7 +200,9 @@ pub(super) fn desired(
     version: Option<String>,
 ) -> Desired {
     let specs = configs.iter().map(|config| config.with_role(false).spec);
-    Desired { version, ..desired_of_specs(layout, record.engine, specs) }
+    let mut desired = desired_of_specs(layout, record.engine, specs);
+    desired.set_version(version);
+    desired
 }
 
 pub(super) fn desired_of_specs(
@@ -236,11 +238,10 @@ pub(super) fn desired_of_specs(
         let data_disk = Some(DATA_SERIAL.to_owned());
         Some(DesiredNode { machine, agent: agent_address(&spec)?, spec, data_disk, after: Vec::new() })
     };
-    let nodes = specs.filter_map(node).collect();
+    let nodes = Vec::from_iter(specs.filter_map(node));
     Desired {
         network: layout.empty_network(),
-        engine,
-        version: None,
+        groups: EngineGroup::of_nodes(engine, &nodes),
         nodes,
         binaries: BTreeMap::new(),
         power: None,

@@ -52,10 +52,8 @@ const MAX_ARP_TARGETS: usize = 4;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Desired {
     pub network: HostNetworkSpec,
-    pub engine: EngineKind,
-    /// The engine version, if it is known. For Kubernetes, it is the version of the API server.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub version: Option<String>,
+    /// Empty if the nodes run no engine.
+    pub groups: Vec<EngineGroup>,
     /// All nodes, in cluster file order.
     pub nodes: Vec<DesiredNode>,
     /// The Kubernetes programs in each layer that a member will boot or has last booted.
@@ -71,7 +69,55 @@ pub struct Desired {
     pub consent: Consent,
 }
 
+/// The nodes that form one cluster of Incus, LXD or Kubernetes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct EngineGroup {
+    pub engine: EngineKind,
+    /// The engine version, if it is known. For Kubernetes, it is the version of the API server.
+    pub version: Option<String>,
+    /// The network on which the members reach each other, or `None` if the plan does not change networks.
+    pub network: Option<String>,
+    pub members: BTreeSet<NodeName>,
+}
+
+impl EngineGroup {
+    /// Returns the group of the nodes whose specs have an engine, or no group if `engine` is none.
+    pub(crate) fn of_nodes(engine: EngineKind, nodes: &[DesiredNode]) -> Vec<Self> {
+        let members =
+            nodes.iter().filter(|node| node.spec.engine.is_some()).map(|node| node.machine.name.clone());
+        let group = Self { engine, version: None, network: None, members: members.collect() };
+        if engine.is_none() { Vec::new() } else { vec![group] }
+    }
+}
+
 impl Desired {
+    /// Returns the engine of the first group. In a part of a cluster, there is no other group.
+    pub(crate) fn engine(&self) -> EngineKind {
+        self.groups.first().map_or(EngineKind::None, |group| group.engine)
+    }
+
+    /// Returns the engine version of the first group.
+    pub(crate) fn version(&self) -> Option<&String> {
+        self.groups.first()?.version.as_ref()
+    }
+
+    /// Sets the engine version of the first group.
+    pub(crate) fn set_version(&mut self, version: Option<String>) {
+        if let Some(group) = self.groups.first_mut() {
+            group.version = version;
+        }
+    }
+
+    /// Returns the index of the group that lists a node. A node that no group lists, such as a leaving one, gets the first.
+    pub(crate) fn group_index(&self, node: &NodeName) -> usize {
+        self.groups.iter().position(|group| group.members.contains(node)).unwrap_or(0)
+    }
+
+    /// Returns the engine of the group at [`Self::group_index`].
+    pub(crate) fn engine_of(&self, node: &NodeName) -> EngineKind {
+        self.groups.get(self.group_index(node)).map_or(EngineKind::None, |group| group.engine)
+    }
+
     /// Returns the Kubernetes programs that a desired or observed machine boots. The result is empty if one of its
     /// layers has not been read.
     pub(crate) fn versions(&self, machine: &NodeMachine) -> Versions {
@@ -261,11 +307,14 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             after: spec.entry(&node.name).map(|entry| entry.after.clone()).unwrap_or_default(),
         });
     }
-    let version = inputs.manifest.engine_version().filter(|_| !kind.is_none()).map(str::to_owned);
+    let mut groups = EngineGroup::of_nodes(kind, &nodes);
+    for group in &mut groups {
+        group.version = inputs.manifest.engine_version().map(str::to_owned);
+        group.network = spec.engine_network().map(|network| network.name.clone());
+    }
     Ok(Desired {
-        network: host_network(inputs, &resolved, &parts),
-        engine: kind,
-        version,
+        network: host_network(inputs, &resolved, &parts, &groups),
+        groups,
         nodes,
         binaries: BTreeMap::new(),
         power: None,
@@ -399,10 +448,11 @@ fn backends_without_kernel() -> String {
 }
 
 /// Returns the address at which other members reach this node's engine.
-fn engine_address(node: &ResolvedNode, kubernetes: Option<&KubernetesSpec>) -> IpAddr {
+fn engine_address(spec: &ClusterSpec, node: &ResolvedNode, kubernetes: Option<&KubernetesSpec>) -> IpAddr {
     // Kubernetes uses the address family that the cluster file lists first.
     let own = kubernetes.and_then(|part| part.addresses.first());
-    own.copied().unwrap_or_else(|| first_address(node))
+    let on_network = || Some(spec.engine_nic(node)?.addresses.first()?.addr());
+    own.copied().or_else(on_network).unwrap_or_else(|| first_address(node))
 }
 
 fn first_address(node: &ResolvedNode) -> IpAddr {
@@ -447,7 +497,7 @@ fn node_spec(
     let facts = engine.facts();
     let mut interfaces = Vec::new();
     let (mut nameservers, mut named_servers) = (Vec::new(), 0);
-    for (i, nic) in node.nics.iter().enumerate() {
+    for nic in &node.nics {
         let Some(network) = spec.networks.iter().find(|n| n.name == nic.network) else { continue };
         // Servers that the file names come first, because a node uses only three.
         let at = if network.nameservers.is_some() { named_servers } else { nameservers.len() };
@@ -469,7 +519,9 @@ fn node_spec(
             })
             .collect();
         let mut own = interface(nic, place, topology);
-        let bridge = facts.and_then(|f| f.bridge).filter(|_| i == 0);
+        let bridge = facts
+            .and_then(|f| f.bridge)
+            .filter(|_| spec.engine_nic(node).is_some_and(|engine| engine.name == nic.name));
         if let Some(bridge) = bridge {
             let addresses = mem::take(&mut own.addresses);
             interfaces.push(own);
@@ -519,7 +571,7 @@ fn node_spec(
         engine: facts.map(|facts| EngineSpec {
             kind: facts.kind,
             role: EngineRole::Join,
-            address: SocketAddr::new(engine_address(node, kubernetes), facts.port),
+            address: SocketAddr::new(engine_address(spec, node, kubernetes), facts.port),
             bridge: facts.bridge.unwrap_or_default().to_owned(),
             storage_disk: disk_of(DiskRole::Storage),
             preseed: spec.preseed(),
@@ -536,16 +588,21 @@ fn node_spec(
     }
 }
 
-fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[KubernetesSpec]) -> HostNetworkSpec {
+fn host_network(
+    inputs: &Inputs<'_>,
+    nodes: &[ResolvedNode],
+    parts: &[KubernetesSpec],
+    groups: &[EngineGroup],
+) -> HostNetworkSpec {
     let spec = &inputs.record.spec;
     let load_balancers = parts.first().map_or(&[][..], |part| &part.load_balancer_cidrs);
     let api_address = parts.first().and_then(|part| part.api_address).map(IpNet::from);
+    let has_engine = |name: &String| groups.iter().any(|group| group.network.as_ref() == Some(name));
     let bridges = spec
         .networks
         .iter()
-        .enumerate()
-        .filter(|(_, n)| n.over.is_empty())
-        .map(|(at, n)| BridgeSpec {
+        .filter(|n| n.over.is_empty())
+        .map(|n| BridgeSpec {
             name: n.name.clone(),
             addresses: n.host_addresses(),
             mtu: n.mtu.unwrap_or(1500),
@@ -562,7 +619,12 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
                     })
                 })
                 .collect(),
-            reserved: load_balancers.iter().copied().chain(api_address).filter(|_| at == 0).collect(),
+            reserved: load_balancers
+                .iter()
+                .copied()
+                .chain(api_address)
+                .filter(|_| has_engine(&n.name))
+                .collect(),
         })
         .collect();
     let target = |p: &Publish| {

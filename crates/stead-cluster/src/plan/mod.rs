@@ -9,7 +9,7 @@ mod deletions;
 pub(crate) mod desired;
 pub mod erasure;
 mod goal;
-mod non_members;
+mod groups;
 pub mod observed;
 pub(crate) mod own_binaries;
 mod planner;

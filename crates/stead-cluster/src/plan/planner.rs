@@ -20,7 +20,7 @@ use super::{
 };
 use crate::plan::{
     desired::Desired,
-    health, non_members,
+    groups, health,
     observed::{Observed, ObservedNode},
     state_disk,
 };
@@ -39,14 +39,10 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
 }
 
 fn plan_up(desired: &Desired, observed: &Observed) -> Plan {
-    let mut plan = match non_members::split(desired, observed) {
-        None => plan_part(desired, observed),
-        Some(((members, seen), (others, others_seen))) => {
-            let mut plan = plan_part(&members, &seen);
-            plan.append(plan_part(&others, &others_seen));
-            plan
-        }
-    };
+    let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine(), Vec::new());
+    for part in groups::split(desired, observed) {
+        plan.append(plan_part(&part.desired, &part.observed));
+    }
     plan.warnings.extend_from_slice(&observed.network_warnings);
     name_version_changes(&mut plan, desired, observed);
     let applied = observed.network.as_ref().filter(|_| observed.network_runs);
@@ -73,7 +69,7 @@ fn name_version_changes(plan: &mut Plan, desired: &Desired, observed: &Observed)
 
 fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     let views: Vec<View<'_>> = desired.nodes.iter().map(|want| View::new(want, observed)).collect();
-    let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine, Vec::new());
+    let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine(), Vec::new());
     let network = network_action(desired, observed).map(|action| plan.push(action, &[]));
     let quorum = views.iter().any(|v| v.membership == Membership::Online && !v.is_worker());
     let with_state = views.iter().filter(|v| !v.is_worker()).count();
@@ -82,7 +78,7 @@ fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
         planner.plan.push(Action::SetRoutes { node: view.name().clone() }, &planner.first);
     }
     planner.replace_binaries();
-    if desired.engine.is_none() {
+    if desired.engine().is_none() {
         planner.without_engine();
     } else if planner.views.iter().any(|v| v.survives(with_state)) && !planner.erases_only_voter() {
         planner.existing_cluster();
@@ -118,6 +114,7 @@ impl Plan {
         let own = self.steps.iter().find(is_network).map(|step| step.id);
         let mut renumbered: BTreeMap<StepId, StepId> = BTreeMap::new();
         let deleted: Vec<NodeName> = other.deleted().cloned().collect();
+        let removals = Vec::from_iter(self.member_removals());
         for step in other.steps {
             let id = match own.filter(|_| is_network(&&step)) {
                 Some(own) => own,
@@ -125,7 +122,7 @@ impl Plan {
                     let mut after: Vec<StepId> =
                         step.after.iter().filter_map(|id| renumbered.get(id).copied()).collect();
                     if matches!(&step.action, Action::Stop { node, .. } if deleted.contains(node)) {
-                        after.extend(self.member_removals());
+                        after.extend(&removals);
                     }
                     self.push(step.action, &after)
                 }

@@ -2,7 +2,7 @@
 
 use super::{
     Action, Plan, Power, PowerGoal, StepId, StopMode,
-    desired::{Desired, DesiredNode, agent_address},
+    desired::{Desired, DesiredNode, EngineGroup, agent_address},
     observed::{Observed, ObservedNode},
     state_disk,
 };
@@ -30,11 +30,10 @@ impl Desired {
             let data_disk = state_disk::data_disk(&machine).map(|disk| disk.serial.clone());
             Some(DesiredNode { agent: agent_address(&spec)?, machine, spec, data_disk, after: Vec::new() })
         };
-        let nodes = observed.nodes.iter().filter_map(node).collect();
+        let nodes = Vec::from_iter(observed.nodes.iter().filter_map(node));
         Self {
             network,
-            engine,
-            version: None,
+            groups: EngineGroup::of_nodes(engine, &nodes),
             nodes,
             binaries: BTreeMap::new(),
             power: Some(goal),
@@ -45,7 +44,7 @@ impl Desired {
 }
 
 pub(super) fn plan(goal: &PowerGoal, desired: &Desired, observed: &Observed) -> Plan {
-    let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine, Vec::new());
+    let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine(), Vec::new());
     let selected = observed.nodes.iter().filter(|(name, _)| goal.nodes.contains(*name));
     let nodes: Vec<_> =
         selected.map(|(name, seen)| (name, seen, stop_mode(&goal.power, name, desired, observed))).collect();
@@ -62,7 +61,7 @@ pub(super) fn plan(goal: &PowerGoal, desired: &Desired, observed: &Observed) -> 
         first = Some(plan.push(Action::StopWorkloads { nodes: members.clone() }, &[]));
         // A node that saves its state still needs its daemon, and that daemon needs the others.
         let is_saving = nodes.iter().any(|(_, _, mode)| *mode == Some(StopMode::SaveState));
-        if state_disk::has_pools(desired.engine) && !is_saving {
+        if state_disk::has_pools(desired.engine()) && !is_saving {
             first = Some(plan.push(Action::StopServices { nodes: members }, first.as_slice()));
         }
     }
@@ -74,7 +73,7 @@ pub(super) fn plan(goal: &PowerGoal, desired: &Desired, observed: &Observed) -> 
         let stop = mode.map(|mode| Action::Stop { node: node(), mode, reasons: Vec::new() });
         let stopped = stop.map(|stop| plan.push(stop, first.as_slice()));
         if goal.power != Power::On && is_running_member(name) && mode != Some(StopMode::SaveState) {
-            plan.warnings.extend(loss_warning(name, seen, &plan.cluster, desired.engine));
+            plan.warnings.extend(loss_warning(name, seen, &plan.cluster, desired.engine_of(name)));
         }
         match (&goal.power, stopped) {
             (Power::Off, None) => {
@@ -111,7 +110,7 @@ pub(super) fn plan(goal: &PowerGoal, desired: &Desired, observed: &Observed) -> 
     let has_majority = peers.len() * 2 > observed.members.len();
     if !booted.is_empty()
         && has_majority
-        && state_disk::has_pools(desired.engine)
+        && state_disk::has_pools(desired.engine())
         && goal.power != Power::Restart
     {
         plan.push(Action::AwaitPeers { nodes: peers }, &booted);
@@ -128,7 +127,7 @@ fn stop_mode(power: &Power, name: &NodeName, desired: &Desired, observed: &Obser
         || (seen.running.is_some()
             && !seen.has_data_disk()
             && observed.members.contains(name)
-            && state_disk::has_pools(desired.engine)
+            && state_disk::has_pools(desired.engine_of(name))
             && desired.nodes.iter().any(gets_disk));
     match power {
         Power::On => seen.is_off_under_supervisor().then_some(StopMode::Kill),

@@ -22,7 +22,13 @@ const MAX_KUBELET_SKEW: u32 = 3;
 
 /// Returns why the running members cannot change to the desired state, or `None` if they can.
 pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Option<String> {
-    if !desired.engine.has_control_planes() {
+    let parts = super::groups::split(desired, observed);
+    let mut groups = parts.iter().take(desired.groups.len());
+    groups.find_map(|group| change_in_group(&group.desired, &group.observed))
+}
+
+fn change_in_group(desired: &Desired, observed: &Observed) -> Option<String> {
+    if !desired.engine().has_control_planes() {
         return schema_change(desired, observed);
     }
     if let Some(reason) = immutable_setting_change(desired, observed) {
@@ -44,7 +50,7 @@ pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Opti
         }
         running.extend(current_version(desired, node, was).map(|version| (name, was, version)));
     }
-    let to: KubernetesVersion = desired.version.as_ref()?.parse().ok()?;
+    let to: KubernetesVersion = desired.version()?.parse().ok()?;
     let next = to.minor();
     let is_upgrade =
         running.iter().any(|(_, is_control_plane, from)| *is_control_plane && from.minor() < next);
@@ -91,7 +97,7 @@ fn current_version(
 /// Rejects a rolling upgrade of Incus or LXD to a version with a different database schema. An upgraded member blocks
 /// until all other members are upgraded, so the first member to restart would never come back online.
 fn schema_change(desired: &Desired, observed: &Observed) -> Option<String> {
-    let to = desired.version.as_ref()?;
+    let to = desired.version()?;
     // Versions in the same series share a database schema.
     let series = |version: &str| version.splitn(3, '.').take(2).map(str::to_owned).collect::<Vec<_>>();
     let online = |node: &&NodeName| {
@@ -152,7 +158,12 @@ mod tests {
     use stead_core::EngineKind;
 
     fn kubernetes(yaml: &str, version: &str) -> Desired {
-        Desired { version: Some(version.to_owned()), ..desired_state(yaml, 1, EngineKind::Kubernetes) }
+        with_version(desired_state(yaml, 1, EngineKind::Kubernetes), version)
+    }
+
+    fn with_version(mut desired: Desired, version: &str) -> Desired {
+        desired.set_version(Some(version.to_owned()));
+        desired
     }
 
     #[test]
@@ -193,10 +204,7 @@ mod tests {
 
     #[test]
     fn rolling_upgrade_across_series_is_rejected() {
-        let desired = |to: &str| Desired {
-            version: Some(to.to_owned()),
-            ..desired_state("nodes: 2", 1, EngineKind::Incus)
-        };
+        let desired = |to: &str| with_version(desired_state("nodes: 2", 1, EngineKind::Incus), to);
         let running = |state| {
             let mut observed = as_applied(&desired(""), state, &["node1", "node2"]);
             for node in observed.nodes.values_mut() {

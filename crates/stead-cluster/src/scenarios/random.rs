@@ -39,7 +39,7 @@ fn any_goal() -> impl Strategy<Value = (Desired, Observed)> {
         let all = Vec::from_iter(observed.nodes.keys());
         let Some((nodes, power)) = goal.filter(|_| !all.is_empty()) else { return (desired, observed) };
         let goal = PowerGoal { nodes: nodes.iter().map(|at| (*at.get(&all)).clone()).collect(), power };
-        (Desired::as_started(desired.network, desired.engine, &observed, goal), observed)
+        (Desired::as_started(desired.network.clone(), desired.engine(), &observed, goal), observed)
     })
 }
 
@@ -321,7 +321,7 @@ proptest! {
                     refused(at, Action::Stop { node, mode: StopMode::Clean, reasons: why })?;
                 }
                 Action::Start { node, initialises } => {
-                    if !desired.engine.is_none() {
+                    if !desired.engine().is_none() {
                         refused(at, Action::Start { node: node.clone(), initialises: !initialises })?;
                     }
                     refused(at, Action::Start { node: name("nobody"), initialises })?;

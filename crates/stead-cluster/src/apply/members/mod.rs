@@ -346,7 +346,7 @@ pub(crate) async fn obstacle(
     desired: &Desired,
     force: bool,
 ) -> Result<Option<String>, ClusterError> {
-    let engine = desired.engine;
+    let engine = desired.engine_of(node);
     let address = seen.spec.as_ref().and_then(|spec| Some(spec.engine.as_ref()?.address));
     if let Some(facts) = engine.facts().filter(|_| force && state_disk::has_pools(engine)) {
         let held = Records::read(through, facts).await?.for_node(node, address);

@@ -144,7 +144,7 @@ fn check(desired: &mut Desired, record: &Record, events: &Events) -> Result<(), 
         warnings.extend(api.iter().flat_map(|api| skew(part.control_plane, found, api)));
     }
     warnings.into_iter().for_each(|text| events.warning(text));
-    desired.version = api.map(|version| version.to_string());
+    desired.set_version(api.map(|version| version.to_string()));
     Ok(())
 }
 

@@ -33,7 +33,7 @@ pub use flaw::Flaw;
 use crate::plan::{
     Action, NetworkChange, Plan, Step, StepId, StopMode,
     desired::{Desired, DesiredNode},
-    non_members,
+    groups,
     observed::{Observed, ObservedNode},
     own_binaries, state_disk,
 };
@@ -58,27 +58,29 @@ pub fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), 
 }
 
 fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
-    let Some(((members, seen), (others, others_seen))) = non_members::split(desired, observed) else {
-        return check_part(plan, desired, observed);
-    };
+    let parts = groups::split(desired, observed);
+    if let [only] = &parts[..] {
+        return check_part(plan, &only.desired, &only.observed);
+    }
     Order::new(&plan.steps)?;
-    // The plan is checked in two parts: members and non-members. Steps that name unknown nodes go into the members'
-    // part, where the check rejects them.
-    let is_other = |step: &Step| {
-        step.action.node().is_some_and(|node| {
-            others.nodes.iter().any(|d| d.machine.name == *node) || others_seen.nodes.contains_key(node)
-        })
+    // A step for an unknown node goes to the first part, whose check rejects it.
+    let owner = |step: &Step| {
+        let node = match &step.action {
+            Action::AwaitSteady { nodes }
+            | Action::StopWorkloads { nodes }
+            | Action::StopServices { nodes } => nodes.first(),
+            action => action.node(),
+        };
+        node.and_then(|node| parts.iter().position(|part| part.has(node))).unwrap_or(0)
     };
-    let is_network = |step: &Step| matches!(step.action, Action::Network { .. });
-    let part = |keeps: &dyn Fn(&Step) -> bool| {
-        let mut steps: Vec<Step> =
-            plan.steps.iter().filter(|step| is_network(step) || keeps(step)).cloned().collect();
+    for (index, part) in parts.iter().enumerate() {
+        let is_own = |step: &&Step| matches!(step.action, Action::Network { .. }) || owner(step) == index;
+        let mut steps: Vec<Step> = plan.steps.iter().filter(is_own).cloned().collect();
         let ids: BTreeSet<StepId> = steps.iter().map(|step| step.id).collect();
         steps.iter_mut().for_each(|step| step.after.retain(|id| ids.contains(id)));
-        Plan { steps, ..plan.clone() }
-    };
-    check_part(&part(&|step| !is_other(step)), &members, &seen)?;
-    check_part(&part(&is_other), &others, &others_seen)
+        check_part(&Plan { steps, ..plan.clone() }, &part.desired, &part.observed)?;
+    }
+    Ok(())
 }
 
 fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
@@ -89,7 +91,7 @@ fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(),
     for node in &desired.nodes {
         check.machine(node)?;
     }
-    if !desired.engine.is_none() {
+    if !desired.engine().is_none() {
         check.formation()?;
         for node in &desired.nodes {
             check.membership(node)?;
@@ -161,7 +163,7 @@ impl<'a> Check<'a> {
     /// Returns whether an Incus or LXD member holds its state in memory and will get a data disk at its next start.
     fn must_save(&self, want: &DesiredNode) -> bool {
         let node = &want.machine.name;
-        stead_incus::Dialect::of(self.desired.engine).is_some()
+        stead_incus::Dialect::of(self.desired.engine()).is_some()
             && want.machine.disks.iter().any(|disk| disk.serial == DATA_SERIAL)
             && self.recorded(node)
             && self.is_up_with_state(node)
@@ -222,7 +224,7 @@ impl<'a> Check<'a> {
             }
             let of_engine = step.action.through().is_some()
                 || matches!(step.action, Action::Initialise { .. } | Action::AwaitMember { .. });
-            if of_engine && self.desired.engine.is_none() {
+            if of_engine && self.desired.engine().is_none() {
                 return Err(Flaw::NoEngine { step: step.id });
             }
         }
@@ -306,7 +308,7 @@ impl<'a> Check<'a> {
         }
         let running = seen.and_then(|o| o.status.as_ref()).is_some_and(|s| s.phase == NodePhase::Running);
         let awaited = |s: &Step| matches!(s.action, Action::AwaitServices { .. });
-        if self.desired.engine.is_none() && last.is_none() && !running && !self.steps(node).any(awaited) {
+        if self.desired.engine().is_none() && last.is_none() && !running && !self.steps(node).any(awaited) {
             return Err(Flaw::NotRunning { node: node.clone() });
         }
         Ok(())
@@ -371,7 +373,7 @@ impl<'a> Check<'a> {
                 .and_then(|seen| seen.status.as_ref()?.engine.as_ref())
                 .is_some_and(|engine| engine.is_leader)
         };
-        state_disk::has_pools(self.desired.engine)
+        state_disk::has_pools(self.desired.engine())
             && self.observed.members.len() == 2
             && !(self.keeps_state(first) || self.keeps_state(second))
             && [(first, second), (second, first)]
@@ -610,7 +612,7 @@ impl<'a> Check<'a> {
             };
             let rolled =
                 self.recorded(node) && self.is_online(node) && self.desired.nodes.iter().any(can_take_pods);
-            for stop in self.stops(node).filter(|_| self.desired.engine.has_control_planes()) {
+            for stop in self.stops(node).filter(|_| self.desired.engine().has_control_planes()) {
                 let saves = |s: &Step| matches!(s.action, Action::Backup { .. }) && self.before(s, stop);
                 let counts = !self.is_worker(node) && self.recorded(node) && self.is_online(node);
                 if counts && !self.plan.steps.iter().any(saves) {
@@ -657,12 +659,12 @@ impl<'a> Check<'a> {
             let stop = self.stops(node).find(|s| self.before(s, delete));
             let stop = stop.ok_or_else(|| Flaw::DeletesRunning { step: delete.id, node: node.clone() })?;
             if let Action::Stop { mode: StopMode::Kill, .. } = stop.action
-                && self.desired.engine.is_none()
+                && self.desired.engine().is_none()
             {
                 return Err(Flaw::KillsData { step: stop.id, node: node.clone() });
             }
             let mut first: StepId = stop.id;
-            if self.recorded(node) && !self.new_cluster && !self.desired.engine.is_none() {
+            if self.recorded(node) && !self.new_cluster && !self.desired.engine().is_none() {
                 let up = self.is_up_with_state(node);
                 let out = self.steps(node).find(|s| match s.action {
                     Action::Evacuate { .. } => up,

@@ -28,7 +28,7 @@ pub(super) fn check(
             _ => return Err(Flaw::Unrequested { step: step.id }),
         }
     }
-    let has_daemon = stead_incus::Dialect::of(desired.engine).is_some();
+    let has_daemon = stead_incus::Dialect::of(desired.engine()).is_some();
     let mut members = Vec::new();
     let mut is_saving = false;
     for (node, seen) in observed.nodes.iter().filter(|(node, _)| goal.nodes.contains(*node)) {
