@@ -81,6 +81,8 @@ pub struct InvalidProxy {
 }
 
 pub struct Proxy {
+    /// The whole URL, which may contain a password.
+    pub url: String,
     pub server: Server,
     /// The value of the `Proxy-Authorization` header.
     pub authorization: Option<String>,
@@ -122,7 +124,7 @@ impl Proxies {
             let pair = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
             format!("Basic {}", STANDARD.encode(percent_decode_str(&pair).collect::<Vec<u8>>()))
         });
-        Ok(Some(Proxy { server, authorization }))
+        Ok(Some(Proxy { url, server, authorization }))
     }
 }
 

@@ -1,5 +1,5 @@
-//! A blocking HTTP/1.1 client for registries and their token and storage servers. It keeps one idle connection for
-//! each server. Redirects, authentication and retries are left to the caller.
+//! A blocking HTTP client for registries and their token and storage servers: `reqwest`, with Stead's resolver, proxy rules
+//! and TLS settings. Redirects, authentication and retries are left to the caller.
 
 use super::{
     error::{RegistryError, Result},
@@ -9,13 +9,12 @@ use crate::oci::Blob;
 use bytes::Bytes;
 use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
-use hyper::body::{Frame, Incoming};
-use rustls_pki_types::ServerName;
+use reqwest::{Body, dns};
 use std::{
+    error::Error,
     fs::File,
     future::Future,
-    io,
+    io, iter,
     os::unix::fs::FileExt,
     sync::{
         Arc,
@@ -24,16 +23,11 @@ use std::{
     time::Duration,
 };
 use stead_http::{
-    client::Connection,
-    dial,
     forward_proxy::{Proxies, Server},
+    resolve,
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    runtime::Runtime,
-    time::timeout,
-};
-use url::{Position, Url};
+use tokio::{runtime::Runtime, time::timeout};
+use url::Url;
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,8 +37,6 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time without progress for a request without a body, and for a response body.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: u64 = 256 << 10;
-
-type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// A request body.
 #[derive(Clone)]
@@ -77,8 +69,7 @@ pub(super) struct Response {
     /// The URL of the request.
     pub url: Url,
     pub server: Server,
-    body: Incoming,
-    connection: Option<Connection<Body>>,
+    body: reqwest::Response,
 }
 
 impl Response {
@@ -87,14 +78,21 @@ impl Response {
     }
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+struct Resolver;
+
+impl dns::Resolve for Resolver {
+    fn resolve(&self, name: dns::Name) -> dns::Resolving {
+        Box::pin(
+            async move { Ok(Box::new(resolve::lookup(name.as_str(), 0).await?.into_iter()) as dns::Addrs) },
+        )
+    }
+}
 
 /// The client has its own runtime, so it must not be used or dropped on a thread that runs async code.
 pub(super) struct Client {
+    http: reqwest::Client,
     tls: Tls,
     proxies: Proxies,
-    idle: Vec<(Server, Connection<Body>)>,
     has_had_response: bool,
     runtime: Runtime,
 }
@@ -102,10 +100,20 @@ pub(super) struct Client {
 impl Client {
     pub fn new(tls: Tls, proxies: Proxies) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let rules = proxies.clone();
+        let proxy = move |url: &Url| Some(rules.select(&Server::of(url)?).ok()??.url);
+        let http = reqwest::Client::builder()
+            .user_agent(concat!("stead/", env!("CARGO_PKG_VERSION")))
+            .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls.config))
+            .dns_resolver(Resolver)
+            .proxy(reqwest::Proxy::custom(proxy))
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .build();
         Ok(Self {
+            http: http.map_err(|e| RegistryError::Runtime(io::Error::other(e)))?,
             tls,
             proxies,
-            idle: Vec::new(),
             has_had_response: false,
             runtime: runtime.map_err(RegistryError::Runtime)?,
         })
@@ -119,177 +127,93 @@ impl Client {
         })
     }
 
-    /// Opens a connection and keeps it for the next request to `server`.
-    pub fn connect(&mut self, server: &Server) -> Result<()> {
-        self.idle.push((server.clone(), self.connection(server)?));
-        Ok(())
-    }
-
-    fn connection(&self, server: &Server) -> Result<Connection<Body>> {
-        self.runtime.block_on(async {
-            let opened = timeout(CONNECT_TIMEOUT, self.open(server)).await;
-            let timed_out = |_| RegistryError::Connect {
-                server: server.to_string(),
-                source: io::ErrorKind::TimedOut.into(),
-            };
-            let stream = opened.map_err(timed_out)??;
-            let connection = Connection::open(server, stream).await.map_err(|e| self.lost(server, e))?;
-            // Upload URLs can contain a secret.
-            Ok(connection.hide_paths())
-        })
-    }
-
-    async fn open(&self, server: &Server) -> Result<Box<dyn Stream>> {
-        let proxy = self.proxies.select(server)?;
-        let first = proxy.as_ref().map_or(server, |proxy| &proxy.server);
-        let tcp = dial::connect(&first.host, first.port).await.map_err(|source| {
-            let server = if proxy.is_some() { format!("proxy {first}") } else { first.to_string() };
-            RegistryError::Connect { server, source }
-        })?;
-        let mut stream = self.secure(Box::new(tcp), first).await?;
-        if let Some(proxy) = proxy.as_ref().filter(|_| server.is_tls) {
-            proxy.tunnel(&mut stream, server).await.map_err(|source| RegistryError::Connect {
-                server: format!("{server} through proxy {first}"),
-                source,
-            })?;
-            stream = self.secure(stream, server).await?;
-        }
-        Ok(stream)
-    }
-
-    /// Starts TLS if the server uses it.
-    async fn secure(&self, stream: Box<dyn Stream>, to: &Server) -> Result<Box<dyn Stream>> {
-        if !to.is_tls {
-            return Ok(stream);
-        }
-        let server = to.to_string();
-        let name = match ServerName::try_from(to.host.clone()) {
-            Ok(name) => name,
-            Err(e) => return Err(RegistryError::Connect { server, source: io::Error::other(e) }),
-        };
-        match self.tls.connector.connect(name, stream).await {
-            Ok(stream) => Ok(Box::new(stream)),
-            Err(source) => Err(match source.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
-                Some(rustls::Error::InvalidMessage(_)) => RegistryError::NotTls { server },
-                Some(rustls::Error::AlertReceived(_)) if self.tls.was_certificate_requested() => {
-                    RegistryError::ClientCertificate { server }
-                }
-                Some(error) => RegistryError::Tls { server, source: error.clone() },
-                None => RegistryError::Connect { server, source },
-            }),
-        }
-    }
-
-    fn lost(&self, server: &Server, source: hyper::Error) -> RegistryError {
-        // In TLS 1.3, the client completes its handshake before the server has checked the client's certificate.
-        if !self.has_had_response && self.tls.was_certificate_requested() {
-            return RegistryError::ClientCertificate { server: server.to_string() };
-        }
-        RegistryError::ConnectionLost { server: server.to_string(), source: source.into() }
-    }
-
     /// Sends a request and returns as soon as the response's headers have arrived.
     pub fn send(&mut self, request: &Request<'_>, authorization: Option<&HeaderValue>) -> Result<Response> {
-        let server = Server::of(&request.url).ok_or_else(|| invalid_url(&request.url))?;
-        if let Some(at) = self.idle.iter().position(|(to, _)| *to == server) {
-            let (_, connection) = self.idle.swap_remove(at);
-            match self.send_on(connection, &server, request, authorization) {
-                // The server may have closed the idle connection.
-                Err(RegistryError::ConnectionLost { .. })
-                    if !matches!(request.payload, Payload::Blob(..)) => {}
-                other => return other,
-            }
+        // The runtime does not run between requests, so only the next request shows that the server has closed the connection.
+        let may_repeat = self.has_had_response && !matches!(request.payload, Payload::Blob(..));
+        match self.send_once(request, authorization) {
+            Err(RegistryError::ConnectionLost { .. }) if may_repeat => self.send_once(request, authorization),
+            result => result,
         }
-        let connection = self.connection(&server)?;
-        self.send_on(connection, &server, request, authorization)
     }
 
-    fn send_on(
-        &mut self,
-        mut connection: Connection<Body>,
-        server: &Server,
-        request: &Request<'_>,
-        authorization: Option<&HeaderValue>,
-    ) -> Result<Response> {
+    fn send_once(&mut self, request: &Request<'_>, authorization: Option<&HeaderValue>) -> Result<Response> {
+        let server = Server::of(&request.url).ok_or_else(|| invalid_url(&request.url))?;
+        let proxy = self.proxies.select(&server)?.map(|proxy| proxy.server);
         let progress = Arc::new(AtomicU64::new(0));
-        let message = self.encode(server, request, authorization, &progress)?;
+        let message = self.encode(request, authorization, &progress)?;
         let limit = if matches!(request.payload, Payload::Empty) { RESPONSE_TIMEOUT } else { UPLOAD_TIMEOUT };
-        let response =
-            self.runtime.block_on(with_idle_timeout(server, &progress, limit, connection.send(message)))?;
-        let (parts, body) = response.map_err(|e| self.lost(server, e))?.into_parts();
+        let sent = with_idle_timeout(&server, &progress, limit, async { message.send().await });
+        let body = self.runtime.block_on(sent)?.map_err(|e| self.explain(&server, proxy.as_ref(), e))?;
+        // The path is left out, because an upload's URL can contain a secret.
+        tracing::debug!("{} {server}: {}", request.method, body.status());
         self.has_had_response = true;
-        let closes = parts.version < http::Version::HTTP_11
-            || parts
-                .headers
-                .get(header::CONNECTION)
-                .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
-        // After an early response, the connection may still be sending the request.
-        let is_early = matches!(request.payload, Payload::Blob(..)) && !parts.status.is_success();
-        let connection = (!closes && !is_early).then_some(connection);
-        let (url, server) = (request.url.clone(), server.clone());
-        Ok(Response { status: parts.status, headers: parts.headers, url, server, body, connection })
+        Ok(Response {
+            status: body.status(),
+            headers: body.headers().clone(),
+            url: request.url.clone(),
+            server,
+            body,
+        })
     }
 
     fn encode(
         &self,
-        server: &Server,
         request: &Request<'_>,
         authorization: Option<&HeaderValue>,
         progress: &Arc<AtomicU64>,
-    ) -> Result<http::Request<Body>> {
-        let url = &request.url;
-        let (host, path) = (
-            &url[Position::BeforeHost..Position::AfterPort],
-            &url[Position::BeforePath..Position::AfterQuery],
-        );
-        let mut message = http::Request::builder()
-            .method(&request.method)
-            .header(header::HOST, host)
-            .header(header::USER_AGENT, concat!("stead/", env!("CARGO_PKG_VERSION")));
-        // Outside a tunnel, a proxy needs the whole URL.
-        match self.proxies.select(server)?.filter(|_| !server.is_tls) {
-            Some(proxy) => {
-                message = message.uri(format!("http://{host}{path}"));
-                if let Some(value) = proxy.authorization {
-                    message = message.header(header::PROXY_AUTHORIZATION, value);
-                }
-            }
-            None => message = message.uri(path),
-        }
+    ) -> Result<reqwest::RequestBuilder> {
+        // reqwest would send the login of a URL that a registry has named.
+        let mut url = request.url.clone();
+        let _ = (url.set_username(""), url.set_password(None));
+        let mut message = self.http.request(request.method.clone(), url);
         if let Some(value) = authorization {
             message = message.header(header::AUTHORIZATION, value);
         }
         for (name, value) in &request.headers {
             message = message.header(name, value);
         }
-        let message = match &request.payload {
-            Payload::Empty if request.method.is_safe() => message.body(full(&[])),
-            Payload::Empty => message.header(header::CONTENT_LENGTH, 0).body(full(&[])),
-            Payload::Bytes(bytes, kind) => message.header(header::CONTENT_TYPE, *kind).body(full(bytes)),
+        Ok(match &request.payload {
+            Payload::Empty if request.method.is_safe() => message,
+            Payload::Empty => message.header(header::CONTENT_LENGTH, 0),
+            Payload::Bytes(bytes, kind) => message.header(header::CONTENT_TYPE, *kind).body(bytes.to_vec()),
             Payload::Blob(blob, report) => message
                 .header(header::CONTENT_TYPE, "application/octet-stream")
                 .header(header::CONTENT_LENGTH, blob.size)
                 .body(file(blob, Arc::clone(progress), Arc::clone(report))?),
-        };
-        message.map_err(|_| invalid_url(url))
+        })
+    }
+
+    fn explain(&self, server: &Server, proxy: Option<&Server>, error: reqwest::Error) -> RegistryError {
+        let name = server.to_string();
+        let error = error.without_url();
+        // In TLS 1.3, the client completes its handshake before the server has checked the client's certificate.
+        let may_lack_certificate = !self.has_had_response && self.tls.was_certificate_requested();
+        if !error.is_connect() {
+            return match may_lack_certificate {
+                true => RegistryError::ClientCertificate { server: name },
+                false => RegistryError::ConnectionLost { server: name, source: root_cause(&error).into() },
+            };
+        }
+        let tls_error = causes(&error).find_map(|cause| cause.downcast_ref::<rustls::Error>());
+        match tls_error {
+            Some(rustls::Error::InvalidMessage(_)) => RegistryError::NotTls { server: name },
+            Some(rustls::Error::AlertReceived(_)) if may_lack_certificate => {
+                RegistryError::ClientCertificate { server: name }
+            }
+            Some(source) => RegistryError::Tls { server: name, source: source.clone() },
+            None => RegistryError::Connect {
+                server: proxy.map_or(name, |proxy| format!("{server} through proxy {proxy}")),
+                source: root_cause(&error),
+            },
+        }
     }
 
     /// Returns the next part of a response body. At its end, the connection is kept for reuse.
     pub fn chunk(&mut self, response: &mut Response) -> Result<Option<Bytes>> {
-        loop {
-            let unchanged = AtomicU64::new(0);
-            let frame =
-                with_idle_timeout(&response.server, &unchanged, RESPONSE_TIMEOUT, response.body.frame());
-            let Some(frame) = self.runtime.block_on(frame)? else {
-                self.idle.extend(
-                    response.connection.take().map(|connection| (response.server.clone(), connection)),
-                );
-                return Ok(None);
-            };
-            if let Ok(data) = frame.map_err(|e| self.lost(&response.server, e))?.into_data() {
-                return Ok(Some(data));
-            }
-        }
+        let unchanged = AtomicU64::new(0);
+        let chunk = with_idle_timeout(&response.server, &unchanged, RESPONSE_TIMEOUT, response.body.chunk());
+        self.runtime.block_on(chunk)?.map_err(|e| self.explain(&response.server, None, e))
     }
 
     /// Reads a whole response body. Returns `None` if it has more than `limit` bytes.
@@ -303,6 +227,23 @@ impl Client {
         }
         Ok(Some(body))
     }
+}
+
+/// Returns an error and its sources, including those that I/O errors wrap.
+fn causes(error: &reqwest::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    iter::successors(Some(error as &(dyn Error + 'static)), |&cause| {
+        match cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            Some(wrapped) => Some(wrapped as &(dyn Error + 'static)),
+            None => cause.source(),
+        }
+    })
+}
+
+/// Returns the innermost error. The outer ones only name the layers of the client.
+fn root_cause(error: &reqwest::Error) -> io::Error {
+    let kind = causes(error).filter_map(|cause| cause.downcast_ref().map(io::Error::kind)).last();
+    let text = causes(error).last().map(ToString::to_string).unwrap_or_default();
+    io::Error::new(kind.unwrap_or(io::ErrorKind::Other), text)
 }
 
 /// The error omits the path, which may contain a secret.
@@ -332,10 +273,6 @@ async fn with_idle_timeout<T>(
     }
 }
 
-fn full(bytes: &[u8]) -> Body {
-    Full::new(Bytes::copy_from_slice(bytes)).map_err(|never| match never {}).boxed_unsync()
-}
-
 /// Returns a body that streams a blob from its file.
 fn file(blob: &Blob, progress: Arc<AtomicU64>, report: Arc<dyn Fn(u64) + Send + Sync>) -> Result<Body> {
     let unreadable = |source: io::Error| RegistryError::file(&blob.path, source);
@@ -350,7 +287,7 @@ fn file(blob: &Blob, progress: Arc<AtomicU64>, report: Arc<dyn Fn(u64) + Send + 
         file.read_exact_at(&mut chunk, offset + at)?;
         progress.store(at + length, Ordering::Relaxed);
         report(at + length);
-        Ok(Frame::data(Bytes::from(chunk)))
+        Ok(chunk)
     });
-    Ok(StreamBody::new(stream::iter(chunks)).boxed_unsync())
+    Ok(Body::wrap_stream(stream::iter(chunks)))
 }

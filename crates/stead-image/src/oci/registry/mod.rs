@@ -65,6 +65,15 @@ pub(crate) struct Registry {
     namespace: Option<String>,
 }
 
+/// Opens a connection with the request that the distribution specification has for that. Any status will do.
+fn ping(client: &mut Client, base: &Url) -> Result<()> {
+    let mut url = base.clone();
+    url.set_path("/v2/");
+    let mut response = client.send(&Request::new(::http::Method::GET, url), None)?;
+    let _ = client.read(&mut response, MAX_RESPONSE_BYTES);
+    Ok(())
+}
+
 impl Registry {
     /// Connects to a registry. Only an insecure registry or one on localhost may fall back to HTTP.
     pub fn open(endpoint: &Endpoint, action: Action, access: &Access, config: &Config) -> Result<Self> {
@@ -87,14 +96,14 @@ impl Registry {
             })
         };
         let (mut server, mut base) = at(if access.plain_http { "http" } else { "https" })?;
-        if let Err(error) = client.connect(&server) {
+        if let Err(error) = ping(&mut client, &base) {
             let may_use_http = server.is_tls && (insecure || server.is_local());
             if !may_use_http || !matches!(error, RegistryError::NotTls { .. } | RegistryError::Connect { .. })
             {
                 return Err(error);
             }
             (server, base) = at("http")?;
-            client.connect(&server)?;
+            ping(&mut client, &base)?;
         }
         let actions = match action {
             Action::Pull => "pull",

@@ -32,6 +32,12 @@ impl Mock {
                 let head: Vec<String> =
                     (&mut stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
                 let Some(first) = head.first() else { continue };
+                if first.ends_with("/v2/ HTTP/1.1") {
+                    let _ = stream
+                        .get_mut()
+                        .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                    continue;
+                }
                 let value =
                     |name: &str| head.iter().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
                 let mut body = String::new();

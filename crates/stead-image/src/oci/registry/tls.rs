@@ -25,11 +25,10 @@ use std::{
     },
 };
 use stead_files::input;
-use tokio_rustls::TlsConnector;
 
 #[derive(Clone)]
 pub(super) struct Tls {
-    pub connector: TlsConnector,
+    pub config: Arc<ClientConfig>,
     identity: Arc<Identity>,
 }
 
@@ -87,7 +86,7 @@ impl Tls {
                 trust: OnceLock::new(),
             }))
             .with_client_cert_resolver(identity.clone());
-        Self { connector: TlsConnector::from(Arc::new(config)), identity }
+        Self { config: Arc::new(config), identity }
     }
 
     /// Returns whether a server has requested a client certificate.
