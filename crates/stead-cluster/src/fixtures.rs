@@ -52,6 +52,7 @@ fn manifest(layer: u8, engine: EngineKind) -> Manifest {
             bzimage: None,
             initrd: Some(artifact(2)),
             stead_node: artifact(3),
+            keeps_stead_node: false,
         }),
         instance: None,
         container: None,

@@ -57,6 +57,11 @@ pub struct Host {
 }
 
 impl Host {
+    /// Returns the path of this release's `stead-node`.
+    pub fn stead_node(&self) -> PathBuf {
+        self.exe.with_file_name("stead-node")
+    }
+
     pub fn stores(&self) -> Stores {
         Stores::new(&self.state_dir, &self.user_dir).with_pins(&self.pins)
     }

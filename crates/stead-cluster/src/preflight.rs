@@ -102,7 +102,7 @@ pub fn require(host: &Host, facts: HostFacts, needs: &Needs) -> Result<(), Missi
 
 /// Checks that the `stead-node` next to `stead` exists, is statically linked and has the same version.
 pub fn inspect_node(host: &Host) -> NodeBinary {
-    let path = host.exe.with_file_name("stead-node");
+    let path = host.stead_node();
     NodeBinary { problem: node_problem(&path), path }
 }
 

@@ -42,6 +42,7 @@ mod retry;
 pub mod secrets;
 pub mod store;
 mod stores;
+pub mod supply;
 #[cfg(test)]
 mod testing;
 mod tools;

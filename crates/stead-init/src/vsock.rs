@@ -17,6 +17,7 @@ use tokio::{
 
 /// The file in the initrd that lists the driver's modules, in the format of [`modules::ORDER`].
 const MODULES: &str = "/modules.vsock.stead";
+const DRIVER: &str = "vmw_vsock_virtio_transport";
 /// `VMADDR_CID_ANY` and `VMADDR_CID_HOST` in vsock(7).
 const CID_ANY: u32 = u32::MAX;
 const CID_HOST: u32 = 2;
@@ -55,6 +56,10 @@ pub struct Listener(AsyncFd<OwnedFd>);
 
 impl Listener {
     pub fn bind(service: Service) -> io::Result<Self> {
+        // The initrd of an image from before 0.2.0 lacks the driver.
+        if !std::path::Path::new("/sys/bus/virtio/drivers").join(DRIVER).exists() {
+            let _ = stead_os::Program::new("modprobe").args(["-q", DRIVER]).run();
+        }
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::VSOCK, SocketType::STREAM, flags, None)?;
         let family = AddressFamily::VSOCK.as_raw();

@@ -112,7 +112,7 @@ pub struct NodeMachine {
     pub vmlinux: Option<PathBuf>,
     /// The initrd, for VM backends.
     pub initrd: Option<PathBuf>,
-    /// The static `stead-node` binary, for machines that boot without an initrd.
+    /// The image's static `stead-node` binary, for machines that boot without an initrd.
     pub stead_node: PathBuf,
     /// The root layers (squashfs files), lowest first and boot overlays last.
     pub layers: Vec<PathBuf>,
@@ -140,6 +140,21 @@ pub struct NodeMachine {
     /// The host directories and files that the node mounts, in the order of its node spec.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<HostMount>,
+    /// Whether the machine boots with its image's `stead-node` in every release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_stead_node: bool,
+    /// What the machine boots in place of `stead_node` and `initrd`. Each start sets this, so plans ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub supplied: Option<SuppliedNode>,
+}
+
+/// The `stead-node` of the release that has started a machine, where the image has another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SuppliedNode {
+    pub stead_node: PathBuf,
+    /// The image's initrd with that binary, for VM backends.
+    pub initrd: Option<PathBuf>,
 }
 
 impl Stored for NodeMachine {
@@ -158,6 +173,7 @@ impl StoredMachine for NodeMachine {
             let (id, netns) = (link_id(&self.name, index), self.netns.clone());
             Nic::new(mac, Link::Bridge(BridgePort { id, interface: name, bridge, mtu, netns }))
         };
+        let supplied = self.supplied.as_ref();
         Machine {
             backend: self.backend,
             cluster: Some(Cluster {
@@ -171,8 +187,8 @@ impl StoredMachine for NodeMachine {
             cpus: self.cpus,
             memory: self.memory,
             kernel: self.vmlinux.clone(),
-            initrd: self.initrd.clone(),
-            stead_node: Some(self.stead_node.clone()),
+            initrd: supplied.and_then(|node| node.initrd.as_ref()).or(self.initrd.as_ref()).cloned(),
+            stead_node: Some(supplied.map_or(&self.stead_node, |node| &node.stead_node).clone()),
             // Boot quietly, because each line on an emulated serial console takes a millisecond.
             arguments: self.kernel_arguments.iter().fold("quiet".to_owned(), |line, word| line + " " + word),
             drives,
@@ -226,6 +242,8 @@ pub(crate) mod tests {
             vmlinux: Some("/store/vmlinux".into()),
             initrd: Some("/store/initrd".into()),
             stead_node: "/store/stead-node".into(),
+            keeps_stead_node: false,
+            supplied: None,
             layers: vec!["/store/a".into(), "/store/b, \"c\"".into()],
             layers_dir: "/s/demo/layers".into(),
             spec_dir: "/s/demo/node1/spec".into(),

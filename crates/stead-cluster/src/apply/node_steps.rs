@@ -169,7 +169,7 @@ impl NodeSteps {
         self.events.node(node, "starting", desired.machine.backend.to_string());
         self.agents.lock().await.remove(node);
         let spec = desired.boot_spec(initialises);
-        let started = machines::start(self.cluster.host.exe.clone(), desired.machine.clone(), &spec).await;
+        let started = machines::start(&self.cluster.host, desired.machine.clone(), &spec).await;
         started.inspect_err(|_| self.starts.end(node))?;
         // A container's health check may need a quorum of more nodes than the limit lets start.
         if spec.container.is_some() {

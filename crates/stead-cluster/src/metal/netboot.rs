@@ -112,8 +112,10 @@ impl Netboot {
         let (machines, origin) = match source {
             Source::Directory { path, image } => {
                 let store = host.stores().of(&image)?;
+                let stead_node = host.stead_node();
                 let image =
-                    blocking("read the image", move || BootImage::load(&store, &image, &[])).await??;
+                    blocking("read the image", move || BootImage::load(&store, &image, &[], &stead_node))
+                        .await??;
                 let image = ImageFiles::open(&image)?;
                 (read_spec_dir(&path, &image)?, Origin::Directory(image))
             }

@@ -141,7 +141,8 @@ fn adapt_network(network: &mut NetworkSpec, cluster: &ClusterSpec) {
 
 pub(super) async fn open_image(host: &Host, image: &Image) -> Result<ImageFiles, ClusterError> {
     let (store, Image { name, digest, overlays }) = (host.stores().of(&image.name)?, image.clone());
-    let load = move || BootImage::load_build(&store, &name, digest, &overlays);
+    let stead_node = host.stead_node();
+    let load = move || BootImage::load_build(&store, &name, digest, &overlays, &stead_node);
     Ok(ImageFiles::open(&blocking("read the image", load).await??)?)
 }
 
@@ -222,6 +223,8 @@ pub(super) fn desired_of_specs(
             vmlinux: None,
             initrd: None,
             stead_node: PathBuf::new(),
+            keeps_stead_node: false,
+            supplied: None,
             layers: Vec::new(),
             layers_dir: PathBuf::new(),
             spec_dir: layout.node_spec_dir(&spec.name),

@@ -266,6 +266,8 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             vmlinux: boot.vmlinux.as_ref().map(blob),
             initrd: boot.initrd.as_ref().map(blob),
             stead_node: blob(&boot.stead_node),
+            keeps_stead_node: boot.keeps_stead_node,
+            supplied: None,
             layers,
             layers_dir: inputs.layout.layers(),
             spec_dir: inputs.layout.node_spec_dir(&node.name),

@@ -189,6 +189,8 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
                 _ => BTreeMap::new(),
             };
             let mut wanted = desired.machine.clone();
+            // A running node keeps its agent until its next start.
+            wanted.supplied.clone_from(&m.supplied);
             if state_disk::data_disk(m).is_none() {
                 // A missing automatic disk does not cause a restart. The disk is added at the next restart.
                 wanted.disks.retain(|disk| !state_disk::is_automatic(disk));

@@ -83,17 +83,23 @@ pub struct BootImage {
 
 impl BootImage {
     /// Loads an image and builds its bare-metal initrd, unless the initrd is cached. `overlays` are added on top of the
-    /// image's layers.
+    /// image's layers. The initrd has the binary `stead_node`, unless the image keeps its own.
     ///
     /// # Errors
     /// Fails if the image does not exist or cannot boot on bare metal.
-    pub fn load(store: &Store, name: &ImageName, overlays: &[Digest]) -> Result<Self> {
+    pub fn load(store: &Store, name: &ImageName, overlays: &[Digest], stead_node: &Path) -> Result<Self> {
         let _shared = store.lock_shared()?;
-        Self::load_build(store, name, store.manifest(name)?.0, overlays)
+        Self::load_build(store, name, store.manifest(name)?.0, overlays, stead_node)
     }
 
     /// Like [`Self::load`], for the build with the manifest digest `image`. `name` may refer to a newer build by now.
-    pub fn load_build(store: &Store, name: &ImageName, image: Digest, overlays: &[Digest]) -> Result<Self> {
+    pub fn load_build(
+        store: &Store,
+        name: &ImageName,
+        image: Digest,
+        overlays: &[Digest],
+        stead_node: &Path,
+    ) -> Result<Self> {
         let shared = store.lock_shared()?;
         let manifest = store.manifest_of(&image)?;
         check_architecture(name, &manifest)?;
@@ -103,7 +109,7 @@ impl BootImage {
             unbootable("no kernel that a boot loader can start; add one to the recipe, for example `kernel: {package: \
              linux-image-amd64}`")
         })?;
-        let initrd = microcode::prepend(store, &manifest, bare_metal_initrd(store, &manifest)?)?;
+        let initrd = microcode::prepend(store, &manifest, bare_metal_initrd(store, &manifest, stead_node)?)?;
         let image_layers = manifest.layers.iter().map(|layer| &layer.artifact.digest);
         let layers: Vec<PathBuf> = image_layers.chain(overlays).map(|digest| store.blob(digest)).collect();
         let is_shared = layers.iter().chain([&store.blob(&image)]).all(|blob| access::is_shared(blob));
@@ -193,11 +199,20 @@ impl BootImage {
 }
 
 /// Returns the image's initrd with an archive of bare-metal storage drivers appended. The kernel unpacks both.
-fn bare_metal_initrd(store: &Store, manifest: &Manifest) -> Result<Artifact> {
+fn bare_metal_initrd(store: &Store, manifest: &Manifest, stead_node: &Path) -> Result<Artifact> {
     let missing =
         |what: &str| ImageError::Corrupt { detail: format!("image {} has no {what}", manifest.name) };
     let boot = manifest.boot.as_ref().ok_or_else(|| missing("initrd"))?;
-    let base = boot.initrd.as_ref().ok_or_else(|| missing("initrd"))?;
+    let own = boot.initrd.as_ref().ok_or_else(|| missing("initrd"))?;
+    let supplied = match boot.keeps_stead_node {
+        true => None,
+        false => store.supply_node(
+            stead_node,
+            &store.blob(&boot.stead_node.digest),
+            Some(&store.blob(&own.digest)),
+        )?,
+    };
+    let base = supplied.as_ref().and_then(|supplied| supplied.initrd.as_ref()).unwrap_or(own);
     let modules = manifest.layers.iter().find(|layer| layer.name == KernelParts::LAYER);
     let release = boot.kernel_release.as_deref().filter(|release| !release.is_empty());
     // A kernel without modules has its drivers built in.

@@ -421,6 +421,7 @@ impl Builder<'_> {
                 bzimage: kernel.as_ref().and_then(|k| k.bzimage.clone()),
                 initrd,
                 stead_node,
+                keeps_stead_node: job.keeps_stead_node,
             }),
             instance: None,
             container: None,

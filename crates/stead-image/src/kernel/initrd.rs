@@ -86,6 +86,13 @@ pub(crate) fn build(
     Ok(archive.to_bytes())
 }
 
+/// Returns an archive that has only `/init`.
+pub(crate) fn init_only(stead_node: Vec<u8>) -> Vec<u8> {
+    let mut archive = Archive::default();
+    archive.put("init", 0o755, Node::File(stead_node));
+    archive.to_bytes()
+}
+
 /// Returns the initrd without modules.
 fn skeleton(stead_node: &[u8]) -> Archive {
     let mut archive = Archive::default();

@@ -77,6 +77,8 @@ fn spec(up: &Up, name: &str, n: u8) -> NodeMachine {
         vmlinux: None,
         initrd: None,
         stead_node: init,
+        keeps_stead_node: false,
+        supplied: None,
         layers: vec![layer(&up.0.dir)],
         layers_dir: up.0.dir.join("layers"),
         spec_dir: dir.clone(),

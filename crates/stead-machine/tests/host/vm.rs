@@ -80,6 +80,8 @@ pub fn spec(up: &Up, image: &Image) -> NodeMachine {
         vmlinux: Some(image.blob(&boot.vmlinux.as_ref().expect("a kernel").digest)),
         initrd: Some(image.blob(&boot.initrd.as_ref().expect("an initrd").digest)),
         stead_node: image.blob(&boot.stead_node.digest),
+        keeps_stead_node: false,
+        supplied: None,
         layers: image.manifest.layers.iter().map(|l| image.blob(&l.artifact.digest)).collect(),
         layers_dir: up.0.dir.join("layers"),
         spec_dir,

@@ -61,6 +61,9 @@ pub struct Boot {
     pub initrd: Option<Artifact>,
     /// The static `stead-node` binary, for the namespace backend.
     pub stead_node: Artifact,
+    /// Whether nodes boot with this `stead-node`. Otherwise they boot with that of the release that starts them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_stead_node: bool,
 }
 
 /// The artifacts of an Incus or LXD system container image.

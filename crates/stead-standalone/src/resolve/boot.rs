@@ -94,6 +94,7 @@ impl Image {
 }
 
 pub(super) fn image_boot(
+    host: &Host,
     Image { store, manifest, node: image_node }: &Image,
     backend: Backend,
     mut node: NodeSpec,
@@ -129,10 +130,21 @@ pub(super) fn image_boot(
         });
         node.root = RootUpper::Disk(ROOT_DISK_SERIAL.to_owned());
     }
+    let mut initrd = kernel.map(|(_, initrd)| store.blob(&initrd.digest));
+    let mut stead_node = store.blob(&boot.stead_node.digest);
+    if !boot.keeps_stead_node {
+        let own = host.stores.own()?;
+        if let Some(supplied) =
+            own.supply_node(&host.exe.with_file_name("stead-node"), &stead_node, initrd.as_deref())?
+        {
+            initrd = supplied.initrd.map(|initrd| own.blob(&initrd.digest));
+            stead_node = own.blob(&supplied.stead_node.digest);
+        }
+    }
     Ok(BootConfig {
         kernel: kernel.map(|(kernel, _)| store.blob(&kernel.digest)),
-        initrd: kernel.map(|(_, initrd)| store.blob(&initrd.digest)),
-        stead_node: (!backend.has_kernel()).then(|| store.blob(&boot.stead_node.digest)),
+        initrd,
+        stead_node: (!backend.has_kernel()).then_some(stead_node),
         arguments: format!("quiet {}", params.file.cmdline.as_deref().unwrap_or_default())
             .trim_end()
             .to_owned(),

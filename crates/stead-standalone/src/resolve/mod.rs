@@ -115,7 +115,7 @@ impl ResolvedMachine {
                 if image.node.revision >= NodeRevision::SHUTDOWN_TIMEOUT {
                     node.shutdown_timeout_s = node.shutdown_timeout_s.or(file.grace.map(shutdown_timeout_s));
                 }
-                image_boot(image, backend, node, params)?
+                image_boot(host, image, backend, node, params)?
             }
             None if file.boot_disk().is_some() => BootConfig::default(),
             None => kernel_boot(file, base)?,

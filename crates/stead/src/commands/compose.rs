@@ -160,7 +160,7 @@ impl ComposeFile<'_> {
         };
         let kernel = kernel(app)?;
         let store = app.host.store()?;
-        let stead_node = app.host.exe.with_file_name("stead-node");
+        let stead_node = app.host.stead_node();
         let built = build::with_spinner(app, |progress| {
             container_node::build_node(&store, &service.image, origin, &stead_node, kernel.as_ref(), progress)
         });

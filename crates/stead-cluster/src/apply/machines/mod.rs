@@ -16,7 +16,10 @@ use std::{
 use stead_agent::Client;
 use stead_core::NodeName;
 use stead_files::{Lock, state};
-use stead_machine::{Machine, NodeMachine, TeardownError, backend::DiscardScope, disks, stored, supervise};
+use stead_machine::{
+    Machine, NodeMachine, TeardownError, backend::DiscardScope, disks, stored, stored::SuppliedNode,
+    supervise,
+};
 use stead_os::poll::Poller;
 use stead_spec::{NodeSpec, agent::StopRequest, node::DATA_LABEL};
 
@@ -38,7 +41,13 @@ pub(crate) fn machine_error<E: std::error::Error + Send + Sync + 'static>(
 }
 
 /// Starts a machine with this node spec. Returns once its supervisor is running.
-pub(crate) async fn start(exe: PathBuf, spec: NodeMachine, node: &NodeSpec) -> Result<(), ClusterError> {
+pub(crate) async fn start(
+    host: &crate::Host,
+    mut spec: NodeMachine,
+    node: &NodeSpec,
+) -> Result<(), ClusterError> {
+    spec.supplied = supply_node(host, &spec).await?;
+    let exe = host.exe.clone();
     state::private_dir(&spec.spec_dir)?;
     if !spec.disks.is_empty() {
         state::private_dir(&spec.dir.join("disks"))?;
@@ -61,6 +70,27 @@ pub(crate) async fn start(exe: PathBuf, spec: NodeMachine, node: &NodeSpec) -> R
         .await?
         .map_err(machine_error("start", &name))?;
     renamed.map_or(Ok(()), |old| fs::remove_file(&old).map_err(ClusterError::file("remove", old)))
+}
+
+/// Stores the files with which a machine boots this release's `stead-node`. Returns `None` if its image's files do.
+pub(crate) async fn supply_node(
+    host: &crate::Host,
+    machine: &NodeMachine,
+) -> Result<Option<SuppliedNode>, ClusterError> {
+    if machine.keeps_stead_node {
+        return Ok(None);
+    }
+    let (store, own) = (host.store()?, host.stead_node());
+    let in_image = machine.stead_node.clone();
+    let initrd = machine.initrd.clone().filter(|_| machine.backend.has_kernel());
+    let supply = move || {
+        let supplied = store.supply_node(&own, &in_image, initrd.as_deref())?;
+        Ok(supplied.map(|files| SuppliedNode {
+            stead_node: store.blob(&files.stead_node.digest),
+            initrd: files.initrd.map(|initrd| store.blob(&initrd.digest)),
+        }))
+    };
+    blocking("store this release's stead-node", supply).await?
 }
 
 /// Stops a machine. If `agent` is given, it stops the node's services in order. Anything still running after the

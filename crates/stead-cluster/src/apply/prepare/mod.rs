@@ -155,6 +155,10 @@ pub(crate) async fn prepare(
     })?;
     desired.consent = consent.clone();
     check_faults(&record, &desired)?;
+    if let Some(node) = desired.nodes.iter().find(|node| !node.machine.keeps_stead_node) {
+        // An unusable binary must fail before any node is stopped.
+        super::machines::supply_node(host, &node.machine).await?;
+    }
     macs::keep(&mut desired);
     binaries::add(&mut desired, (&layout, &record, &manifest), &store, &overlays, events).await?;
     let all_images = [&manifest].into_iter().chain(images.values()).cloned().collect();

@@ -30,7 +30,7 @@ pub(super) async fn install(
     if run_on_node(agent, &["slots"], None).await?.is_trial() {
         return Err(RebootError::InTrial(agent.node().clone()).into());
     }
-    let boot_image = BootImage::load(&store, image, &[])?;
+    let boot_image = BootImage::load(&store, image, &[], &host.stead_node())?;
     let slot = boot_image.slot(&store)?;
     events.node(
         agent.node(),

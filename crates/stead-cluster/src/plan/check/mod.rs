@@ -715,6 +715,7 @@ fn is_as_desired(want: &DesiredNode, seen: &ObservedNode) -> bool {
         is.key_pem.clone_from(&should.key_pem);
     }
     let mut machine = machine.clone();
+    machine.supplied.clone_from(&want.machine.supplied);
     if !seen.has_data_disk() {
         // The automatic data disk is added at the next start.
         machine

@@ -83,6 +83,7 @@ pub(crate) struct Job {
     unpacked: Option<Unpacked>,
     pub dir: PathBuf,
     pub stead_node: PathBuf,
+    pub keeps_stead_node: bool,
     pub unified: bool,
     /// Whether to leave a container image's layers uncompressed. This is used for images that a node unpacks on first
     /// boot.
@@ -217,6 +218,7 @@ impl Job {
             unpacked,
             dir,
             stead_node: request.stead_node.clone(),
+            keeps_stead_node: request.keeps_stead_node,
             unified,
             uncompressed: false,
             recipe_digest: recipe_key.digest(),
@@ -605,7 +607,7 @@ fn check_not_for_build_host(path: &Path, expected: Architecture) -> Result<()> {
 
 /// Checks that stead-node is an ELF executable for the image's architecture, and is static, since it runs without shared
 /// libraries. Returns its digest.
-fn check_stead_node(path: &Path, expected: Architecture, inputs: &mut Inputs) -> Result<Digest> {
+pub(crate) fn check_stead_node(path: &Path, expected: Architecture, inputs: &mut Inputs) -> Result<Digest> {
     let shown = path.display().to_string();
     if !path.is_file() {
         return Err(ImageError::input(shown, "the static stead-node binary for the image was not found"));

@@ -31,6 +31,8 @@ pub struct BuildRequest {
     pub architecture: Architecture,
     /// Path of the static `stead-node` binary for node images.
     pub stead_node: PathBuf,
+    /// Whether nodes boot with that binary, and not with that of the release that starts them.
+    pub keeps_stead_node: bool,
     /// Path of the `stead` binary for the built-in pod images. Defaults to the running executable.
     pub stead: Option<PathBuf>,
     /// Whether to rebuild the base and the kernel even if they are cached, to pick up newer packages.
@@ -53,6 +55,7 @@ impl BuildRequest {
             builtin: None,
             architecture: Architecture::HOST,
             stead_node: stead_node.into(),
+            keeps_stead_node: false,
             stead: None,
             refresh: false,
             unified: false,

@@ -26,8 +26,8 @@ pub struct Build {
     /// requires qemu-user-static [default: this host's]
     #[arg(long, value_name = "amd64|arm64")]
     arch: Option<Architecture>,
-    /// Path to the stead-node binary [default: `stead-node` next to this executable, or `ARCH/stead-node` there for
-    /// another architecture]
+    /// Use this stead-node binary, and keep it: the image's nodes then never boot with that of the release that starts them
+    /// [default: `stead-node` next to this executable, or `ARCH/stead-node` there for another architecture]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     stead_node: Option<PathBuf>,
     /// Rebuild the base and the kernel even if they are cached, to pick up newer packages.
@@ -78,6 +78,7 @@ impl Run for Build {
         };
         let mut request = self.request(app, stead_node)?;
         request.architecture = architecture;
+        request.keeps_stead_node = self.stead_node.is_some();
         request.stead = Some(match architecture {
             Architecture::HOST => app.host.exe.clone(),
             _ => request.stead_node.with_file_name("stead"),
@@ -127,7 +128,7 @@ fn default_stead_node(app: &App, architecture: Architecture) -> PathBuf {
     let foreign = app.host.exe.with_file_name(architecture.name()).join("stead-node");
     match architecture != Architecture::HOST && foreign.exists() {
         true => foreign,
-        false => app.host.exe.with_file_name("stead-node"),
+        false => app.host.stead_node(),
     }
 }
 

@@ -92,7 +92,7 @@ impl Common {
     }
 
     pub fn image(&self, app: &App) -> Result<BootImage> {
-        Ok(BootImage::load(&self.store(app)?, &self.name, &[])?)
+        Ok(BootImage::load(&self.store(app)?, &self.name, &[], &app.host.stead_node())?)
     }
 
     pub fn store(&self, app: &App) -> Result<stead_image::Store> {

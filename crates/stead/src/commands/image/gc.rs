@@ -96,6 +96,8 @@ fn used_by_cluster(layout: &Layout) -> Result<Vec<Digest>> {
         let path = layout.node(&node).join("machine.json");
         let Some(machine) = state::read_json::<NodeMachine>(&path)? else { continue };
         let boots = machine.vmlinux.iter().chain(&machine.initrd).chain([&machine.stead_node]);
+        let supplied = machine.supplied.iter().flat_map(|node| node.initrd.iter().chain([&node.stead_node]));
+        let boots = boots.chain(supplied);
         used.extend(machine.layers.iter().chain(boots).filter_map(|path| Digest::from_blob_path(path)));
     }
     Ok(used)

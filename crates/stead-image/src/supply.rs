@@ -1,0 +1,88 @@
+//! Gives an image the `stead-node` of this release, whatever the image contains. The image itself is left unchanged.
+
+use crate::{
+    ImageError, Result, Store, build::plan::check_stead_node, digest::Key, error::IoContext, kernel::initrd,
+    store::inputs::Inputs,
+};
+use std::{fs, path::Path, time::Duration};
+use stead_core::{Architecture, Bytes, Digest};
+use stead_os::Program;
+use stead_spec::Artifact;
+
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The files that a node boots in place of its image's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Supplied {
+    pub stead_node: Artifact,
+    pub initrd: Option<Artifact>,
+}
+
+impl Store {
+    /// Stores the files that boot an image with the binary at `stead_node`. `in_image` is the image's own binary, and `initrd`
+    /// its initrd if the node needs one. Returns `None` if the image has that binary already.
+    ///
+    /// # Errors
+    /// Fails unless the binary is a static `stead-node` of this release.
+    pub fn supply_node(
+        &self,
+        stead_node: &Path,
+        in_image: &Path,
+        initrd: Option<&Path>,
+    ) -> Result<Option<Supplied>> {
+        if !stead_node.is_file() {
+            // A host with only `stead` can still run the images of its own release.
+            let reason = "does not exist, and the image is from another release; install it beside stead";
+            let missing = |_| ImageError::input(stead_node.display().to_string(), reason);
+            return check_version(in_image).map(|()| None).map_err(missing);
+        }
+        let _shared = self.lock_shared()?;
+        // Nodes start concurrently.
+        let _once = self.lock("supplied-node")?;
+        let mut inputs = Inputs::open(self, "stead-node");
+        let digest = inputs.file(stead_node)?;
+        let is_in_image = Digest::from_blob_path(in_image).as_ref() == Some(&digest);
+        if !is_in_image && !self.blob(&digest).exists() {
+            check_stead_node(stead_node, Architecture::HOST, &mut inputs)?;
+            check_version(stead_node)?;
+            self.copy_in(stead_node, &self.scratch()?)?;
+        }
+        inputs.save();
+        if is_in_image {
+            return Ok(None);
+        }
+        self.make_executable(&digest)?;
+        let blob = self.blob(&digest);
+        let size = Bytes(fs::metadata(&blob).at("stat", &blob)?.len());
+        let initrd = initrd.map(|base| self.initrd_with(base, &digest)).transpose()?;
+        Ok(Some(Supplied { stead_node: Artifact { digest, size }, initrd }))
+    }
+
+    /// Appends an archive with another `/init` to the initrd `base`. The kernel unpacks both, and the later file wins.
+    fn initrd_with(&self, base: &Path, stead_node: &Digest) -> Result<Artifact> {
+        let mut key = Key::new("supplied initrd 1");
+        key.text(&base.file_name().unwrap_or_default().to_string_lossy()).text(stead_node.as_str());
+        let key = key.digest();
+        if let Some(artifact) = self.cached(&key) {
+            return Ok(artifact);
+        }
+        let mut bytes = fs::read(base).at("read", base)?;
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+        let binary = self.blob(stead_node);
+        bytes.extend(initrd::init_only(fs::read(&binary).at("read", &binary)?));
+        let artifact = self.put(&bytes)?;
+        self.put_cached(&key, vec![artifact.digest.clone()], &artifact)?;
+        Ok(artifact)
+    }
+}
+
+fn check_version(stead_node: &Path) -> Result<()> {
+    let output = Program::new(stead_node).arg("--version").timeout(VERSION_TIMEOUT).run();
+    let line = output.map(|output| output.text()).unwrap_or_default();
+    let (found, own) = (line.split_whitespace().nth(1).unwrap_or("unknown"), env!("CARGO_PKG_VERSION"));
+    if found == own {
+        return Ok(());
+    }
+    let reason = format!("has version {found}, but stead has version {own}; install both from one release");
+    Err(ImageError::input(stead_node.display().to_string(), reason))
+}
