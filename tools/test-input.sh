@@ -82,9 +82,8 @@ build_release() { # COMMIT DIRECTORY
     # Every release has this script, which leaves both binaries in build/.
     CARGO_TARGET_DIR=$work/target tools/build.sh
     cp build/stead build/stead-node "$2/"
-    # Since 0.3.0, which has added this crate, the tests also upgrade a VM and Kubernetes.
-    [ ! -d crates/stead-scenario ] || for image in base kubernetes-node; do
-      "$2/stead" --state-dir "$2/state" image build "images/$image.yaml"
+    for image in base kubernetes-node; do
+      [ ! -e "images/$image.yaml" ] || "$2/stead" --state-dir "$2/state" image build "images/$image.yaml"
     done
     "$2/stead" --state-dir "$2/state" image build images/incus-node.yaml
   )

@@ -1,6 +1,6 @@
 //! Each release creates an Incus cluster, and the current build then operates and upgrades it while it is running.
 
-use super::{CONTENT, Upgrade, succeed};
+use super::{CONTENT, Upgrade, assert_current_agents, succeed};
 use crate::common::{World, eventually};
 use serde_json::Value;
 use std::{fs, process::Command};
@@ -12,7 +12,7 @@ fn a_cluster_with_data_disks_is_upgraded() {
                 machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
                 networks: [{name: lan, ipv4: 10.88.0.0/24, nat: false}, {name: back, ipv4: 10.89.0.0/24, nat: false, dhcp: false}]\n";
     for_each_release("data", yaml, |cluster, parts| {
-        parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
+        parts.run(&cluster.part("an unchanged file"), || cluster.unchanged_up());
         parts.run(&cluster.part("commands work"), || cluster.commands());
         parts.run(&cluster.part("scale with the old image"), || cluster.scale());
         parts.run(&cluster.part("reboot"), || cluster.reboot());
@@ -28,8 +28,19 @@ fn a_stopped_cluster_starts_with_its_old_image() {
     for_each_release("stopped", yaml, |cluster, parts| {
         parts.run(&cluster.part("up after down --keep-disks"), || {
             cluster.upgrade.old(&["down", &cluster.name, "--keep-disks"]);
+            let saved = cluster.world.state.join("saved.stead");
+            if !cluster.upgrade.is_before_0_3 {
+                cluster.upgrade.old(&["cluster", "save", &cluster.name, saved.to_str().unwrap()]);
+            }
             cluster.world.ok(&["up", &cluster.file]);
+            assert_current_agents(&cluster.world, &cluster.name);
             cluster.assert_healthy();
+            if saved.exists() {
+                cluster.world.ok(&["down", &cluster.name]);
+                cluster.world.ok(&["up", "--from", saved.to_str().unwrap()]);
+                assert_current_agents(&cluster.world, &cluster.name);
+                cluster.assert_healthy();
+            }
         });
     });
 }
@@ -38,8 +49,8 @@ fn a_stopped_cluster_starts_with_its_old_image() {
 fn the_demo_cluster_is_upgraded() {
     let demo = include_str!("../../../../../examples/demo.yaml").replace("\nname: demo\n", "\n");
     for_each_release("demo", &demo, |cluster, parts| {
+        parts.run(&cluster.part("an unchanged file"), || cluster.unchanged_up());
         parts.run(&cluster.part("commands work"), || cluster.commands());
-        parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
         parts.run(&cluster.part("rolling up"), || cluster.rolling_up());
     });
 }
@@ -146,9 +157,8 @@ impl OldCluster {
 
     fn unchanged_up(&self) {
         let network = || serde_json::from_str::<Value>(&self.network_file("state.json")).unwrap();
-        let (boots, old) = (self.boot_ids(), network());
-        self.world.ok(&["up", &self.file]);
-        assert_eq!(self.boot_ids(), boots, "nodes were restarted");
+        let old = network();
+        self.upgrade.take_over(&self.world, &self.name, &self.file);
         let new = network();
         let is_outdated = old["supervisor_version"] != stead_network::SUPERVISOR_VERSION;
         assert_eq!(new["supervisor_pid"] != old["supervisor_pid"], is_outdated, "{old} became {new}");

@@ -1,11 +1,15 @@
 //! A release creates a Kubernetes cluster with workloads, and the current build operates and upgrades it.
 
-use super::{CONTENT, Upgrade, boot_ids, commits_since_0_3};
+use super::{CONTENT, Upgrade, assert_current_agents};
 use crate::{
     common::{World, eventually},
     kubernetes::client::Kube,
 };
-use stead_testkit::{parts::Parts, released::checkout, stead_test};
+use stead_testkit::{
+    parts::Parts,
+    released::{self, checkout},
+    stead_test,
+};
 
 const NAME: &str = "rel-kube";
 const CLUSTER: &str = "name: rel-kube\nimage: kubernetes-node\nnodes: 2\n\
@@ -15,7 +19,8 @@ const CLUSTER: &str = "name: rel-kube\nimage: kubernetes-node\nnodes: 2\n\
 #[stead_test(engine, long, uses(Kubernetes), inputs("releases"))]
 fn a_kubernetes_cluster_is_upgraded() {
     let mut parts = Parts::new();
-    for commit in commits_since_0_3() {
+    // The first release has no Kubernetes.
+    for commit in released::commits().into_iter().filter(|commit| commit != "0b7e180") {
         let world = World::new(&["kubernetes-node"]);
         let upgrade = Upgrade::prepare(&world, &commit, "kubernetes-node");
         let file = world.file(NAME, CLUSTER);
@@ -41,16 +46,20 @@ fn a_kubernetes_cluster_is_upgraded() {
             });
         };
 
-        parts.run(&format!("{commit}: an unchanged file restarts nothing"), || {
-            let before = boot_ids(&world, NAME);
-            world.ok(&["up", &file]);
-            assert_eq!(boot_ids(&world, NAME), before);
+        parts.run(&format!("{commit}: an unchanged file"), || {
+            upgrade.take_over(&world, NAME, &file);
             assert_whole();
         });
         parts.run(&format!("{commit}: a worker joins and leaves with the old image"), || {
             world.ok(&["cluster", "scale", NAME, "3"]);
             assert_eq!(kube.ready().len(), 3);
             world.ok(&["cluster", "scale", NAME, "2"]);
+            assert_whole();
+        });
+        parts.run(&format!("{commit}: the old image boots with the current agent"), || {
+            world.ok(&["down", NAME, "--keep-disks"]);
+            world.ok(&["up", &file]);
+            assert_current_agents(&world, NAME);
             assert_whole();
         });
         parts.run(&format!("{commit}: rolling up"), || {

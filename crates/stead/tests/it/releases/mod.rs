@@ -14,7 +14,7 @@ use std::{
 use stead_testkit::{inputs, released};
 
 const CONTENT: &str = "written before the upgrade\n";
-/// The releases without `stead test` and snapshots with memory. Only their Incus image is built.
+/// The releases without `stead test`, saved clusters and snapshots with memory. `up` restarts their nodes.
 const BEFORE_0_3: [&str; 3] = ["0b7e180", "074dd69", "ad4f6de"];
 
 fn commits_since_0_3() -> Vec<String> {
@@ -32,6 +32,7 @@ struct Upgrade {
     /// The store with this build's images.
     new_images: PathBuf,
     image: &'static str,
+    is_before_0_3: bool,
 }
 
 impl Upgrade {
@@ -42,7 +43,13 @@ impl Upgrade {
         let new_images = fs::read_link(&store).unwrap();
         fs::remove_file(&store).unwrap();
         copy_image(image, &release.join("state/images"), &store);
-        Self { release, state: world.state.clone(), new_images, image }
+        Self {
+            release,
+            state: world.state.clone(),
+            new_images,
+            image,
+            is_before_0_3: BEFORE_0_3.contains(&commit),
+        }
     }
 
     fn old_command(&self, args: &[&str]) -> Command {
@@ -57,6 +64,22 @@ impl Upgrade {
         succeed(&mut self.old_command(args))
     }
 
+    /// Applies the unchanged file twice. Only the nodes of a release before 0.3.0 restart, and only the first time.
+    fn take_over(&self, world: &World, cluster: &str, file: &str) {
+        let before = boot_ids(world, cluster);
+        world.ok(&["up", file]);
+        let after = boot_ids(world, cluster);
+        assert!(
+            after.iter().all(|id| before.contains(id) != self.is_before_0_3),
+            "{before:?} became {after:?}"
+        );
+        if self.is_before_0_3 {
+            assert_current_agents(world, cluster);
+        }
+        world.ok(&["up", file]);
+        assert_eq!(boot_ids(world, cluster), after, "nodes were restarted");
+    }
+
     /// Moves a cluster to this build's image, and asserts that every node has restarted.
     fn replace_image(&self, world: &World, cluster: &str, file: &str) {
         let before = boot_ids(world, cluster);
@@ -68,6 +91,16 @@ impl Upgrade {
         let after = boot_ids(world, cluster);
         assert_eq!(after.len(), before.len());
         assert!(after.iter().all(|id| before.contains(id) == is_same_image), "{before:?} became {after:?}");
+    }
+}
+
+/// Asserts that every node has booted with this build's `stead-node`.
+#[track_caller]
+fn assert_current_agents(world: &World, cluster: &str) {
+    let own = succeed(Command::new("sha256sum").arg(stead_testkit::binaries::stead_node()));
+    for node in world.status(cluster)["nodes"].as_array().unwrap() {
+        let name = node["name"].as_str().unwrap();
+        assert_eq!(world.exec(cluster, name, &["sha256sum", "/proc/1/exe"])[..64], own[..64], "{name}");
     }
 }
 

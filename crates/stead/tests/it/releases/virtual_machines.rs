@@ -1,8 +1,8 @@
 //! A release starts a VM and saves its memory, and the current build operates, restores and upgrades it.
 
-use super::{CONTENT, Upgrade, boot_ids, commits_since_0_3};
+use super::{CONTENT, Upgrade, assert_current_agents, boot_ids, commits_since_0_3};
 use crate::common::World;
-use stead_testkit::{parts::Parts, stead_test};
+use stead_testkit::{parts::Parts, released, stead_test};
 
 const NAME: &str = "rel-vm";
 const CLUSTER: &str = "name: rel-vm\nimage: base\nengine: none\nnodes: 1\n\
@@ -39,6 +39,29 @@ fn a_vm_is_upgraded_and_resumes_from_an_old_snapshot() {
             world.exec(NAME, "node1", &["rm", "-f", ON_DISK, IN_MEMORY]);
             world.ok(&["snapshot", "restore", "warm"]);
             assert_eq!([read(ON_DISK), read(IN_MEMORY)], [CONTENT; 2]);
+        });
+        world.down(NAME);
+    }
+    parts.end();
+}
+
+#[stead_test(vm, long, programs("qemu-system-x86_64"), inputs("releases"))]
+fn a_stopped_vm_boots_its_old_image_with_the_current_agent() {
+    let mut parts = Parts::new();
+    for commit in released::commits() {
+        let world = World::new(&["base"]);
+        let upgrade = Upgrade::prepare(&world, &commit, "base");
+        let file = world.file(NAME, CLUSTER);
+        upgrade.old(&["up", &file]);
+        let write = format!("printf %s \"$0\" >{ON_DISK}");
+        upgrade.old(&["exec", NAME, "node1", "--", "sh", "-c", &write, CONTENT]);
+        upgrade.old(&["down", NAME, "--keep-disks"]);
+        parts.run(&commit, || {
+            world.ok(&["up", &file]);
+            assert_current_agents(&world, NAME);
+            world.ok(&["image", "gc"]);
+            world.ok(&["node", "reboot", NAME, "node1"]);
+            assert_eq!(world.exec(NAME, "node1", &["cat", ON_DISK]), CONTENT);
         });
         world.down(NAME);
     }
