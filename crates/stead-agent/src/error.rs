@@ -42,26 +42,8 @@ pub enum ClientError {
         body: ErrorBody,
     },
     /// The node runs an older agent that does not have this route.
-    #[error(
-        "cannot {operation} on {node}: its image was built by an older Stead release that does not support this operation"
-    )]
+    #[error("cannot {operation} on {node}: it still runs the stead-node of an earlier release")]
     Unsupported { operation: &'static str, node: NodeName },
-    /// The client did not send the request, because an older agent would skip the check that protects instances.
-    #[error("cannot {operation} on {node}: {reason}")]
-    WouldLoseData {
-        operation: &'static str,
-        node: NodeName,
-        /// Names the instances that would be deleted.
-        reason: String,
-    },
-    /// A command that the client ran on the node failed.
-    #[error("cannot {operation} on {node}: {reason}")]
-    Command {
-        operation: &'static str,
-        node: NodeName,
-        /// The command's error output.
-        reason: String,
-    },
     /// The agent supports only a newer protocol version and rejected the request.
     #[error(
         "cannot {operation} on {node}: its agent is from a newer Stead (protocol {agent_version}, this release \
@@ -129,11 +111,12 @@ impl Failure for ClientError {
                 Some("pass large data on standard input, or copy it to the node with `stead node cp` first".into())
             }
             Self::Unsupported { .. } => Some(
-                "rebuild the node's image with `stead image build RECIPE`, then run `stead up CLUSTER` to restart the node with it"
+                "restart the node with `stead node stop` and `stead node start`; to restart all nodes one at a time, rebuild \
+                 their image and run `stead up CLUSTER`"
                     .into(),
             ),
             Self::Version { .. } => {
-                Some("use the Stead release that built the node's image, or a newer one".into())
+                Some("use the Stead release that started the node, or a newer one".into())
             }
             _ => None,
         }

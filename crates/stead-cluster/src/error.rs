@@ -16,7 +16,7 @@ use stead_core::{ClusterName, Failure, FailureKind, NodeName};
 use stead_files::state::StateError;
 use stead_image::ImageError;
 use stead_incus::quorum::NoQuorum;
-use stead_machine::{TeardownError, node::compat::CompatError};
+use stead_machine::TeardownError;
 use stead_metal::ServeError;
 use stead_network::capture::CaptureError;
 use stead_os::CommandError;
@@ -85,8 +85,6 @@ pub enum ClusterError {
     },
     #[error(transparent)]
     Image(#[from] ImageError),
-    #[error(transparent)]
-    Compat(#[from] CompatError),
     /// A state directory cannot be removed safely.
     #[error(transparent)]
     State(StateError),
@@ -293,7 +291,6 @@ impl Failure for ClusterError {
             Self::Fault(source) => source.failure_kind(),
             Self::Serve(source) => source.failure_kind(),
             Self::Image(source) => source.failure_kind(),
-            Self::Compat(source) => source.failure_kind(),
             Self::State(source) => source.failure_kind(),
             Self::Agent(source) => source.failure_kind(),
             Self::Engine { source, .. } => source.failure_kind(),

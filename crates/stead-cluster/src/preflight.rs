@@ -11,7 +11,7 @@ use stead_machine::{
     host::HostFacts,
 };
 use stead_os::Program;
-use stead_spec::{node::NodeRevision, programs::kubernetes::KubernetesVersion};
+use stead_spec::programs::kubernetes::KubernetesVersion;
 
 /// The timeout for `stead-node --version`.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -117,15 +117,12 @@ fn node_problem(path: &Path) -> Option<String> {
         Executable::Elf { .. } => return Some("is not statically linked".to_owned()),
         _ => return Some("is not an ELF executable".to_owned()),
     }
-    let query =
-        |flag| Program::new(path).arg(flag).timeout(VERSION_TIMEOUT).run().map(|output| output.text());
-    let Ok(line) = query("--version") else { return Some("cannot be run".to_owned()) };
+    let Ok(output) = Program::new(path).arg("--version").timeout(VERSION_TIMEOUT).run() else {
+        return Some("cannot be run".to_owned());
+    };
+    let line = output.text();
     let (found, own) = (line.split_whitespace().nth(1).unwrap_or("unknown"), env!("CARGO_PKG_VERSION"));
-    if found != own {
-        return Some(format!("has version {found}, but stead has version {own}"));
-    }
-    let is_current = query("--revision").is_ok_and(|line| line == NodeRevision::MARKER);
-    (!is_current).then(|| "is from a different revision than stead".to_owned())
+    (found != own).then(|| format!("has version {found}, but stead has version {own}"))
 }
 
 #[cfg(test)]

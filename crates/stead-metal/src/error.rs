@@ -33,8 +33,6 @@ pub enum ServeError {
     InvalidSpec(SpecError),
     #[error("node {node}: {reason}")]
     KernelArguments { node: String, reason: String },
-    #[error("node {0} has overlays, but the stead-node in its image is too old to fetch them over TLS")]
-    OutdatedImage(String),
     #[error(
         "node {0} has overlays, but its spec has no `agent` key with which it could authenticate to fetch them"
     )]
@@ -67,7 +65,6 @@ impl Failure for ServeError {
             | Self::SpecName(_)
             | Self::InvalidSpec(_)
             | Self::KernelArguments { .. }
-            | Self::OutdatedImage(_)
             | Self::NoKey(_)
             | Self::UnknownMac(_)
             | Self::InterfaceName(_)
@@ -89,7 +86,6 @@ impl Failure for ServeError {
             Self::File { path, .. } if path.starts_with(crate::IPXE_DIR) => {
                 Some("install iPXE with `apt-get install ipxe`".to_owned())
             }
-            Self::OutdatedImage(_) => Some("rebuild the image with `stead image build`".to_owned()),
             Self::Image(source) => source.hint(),
             _ => None,
         }

@@ -4,7 +4,6 @@ use crate::ServeError;
 use bytes::Bytes;
 use std::{fs::File, sync::Arc};
 use stead_image::boot_media::{BootImage, pxe, pxe::Chunk};
-use stead_spec::metal::Ticket;
 
 /// A piece of a response body that is shared by all machines.
 #[derive(Debug, Clone)]
@@ -36,8 +35,6 @@ pub struct ImageFiles {
     pub(crate) initrd: Arc<Vec<Part>>,
     /// These may contain secrets, so they are not in the initrd.
     pub(crate) overlays: Arc<Vec<Part>>,
-    /// Whether the image's `stead-node` has the revision [`Ticket::PROOF_SINCE`].
-    pub(crate) proves_key: bool,
 }
 
 impl PartialEq for ImageFiles {
@@ -59,7 +56,6 @@ impl ImageFiles {
             kernel: Arc::new(vec![Part::File(Arc::new(file), size)]),
             initrd: Arc::new(initrd.into_iter().map(Part::from_piece).collect()),
             overlays: Arc::new(overlays.into_iter().map(Part::from_piece).collect()),
-            proves_key: image.revision()? >= Ticket::PROOF_SINCE,
         })
     }
 

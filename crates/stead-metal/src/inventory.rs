@@ -60,11 +60,10 @@ impl Machine {
 
     /// Checks that the machine can fetch its overlays.
     pub(crate) fn check_overlays(&self) -> Result<(), ServeError> {
-        match self.image.overlays.is_empty() {
-            false if !self.image.proves_key => Err(ServeError::OutdatedImage(self.node.clone())),
-            false if self.verifier().is_none() => Err(ServeError::NoKey(self.node.clone())),
-            _ => Ok(()),
+        if !self.image.overlays.is_empty() && self.verifier().is_none() {
+            return Err(ServeError::NoKey(self.node.clone()));
         }
+        Ok(())
     }
 }
 
@@ -283,8 +282,7 @@ impl Inventory {
             return Ok(Err(Refusal::AlreadyDelivered));
         }
         let verifier = machine.verifier();
-        let has_key =
-            self.delivered.given.contains_key(&claim.mac) && verifier.is_some() && machine.image.proves_key;
+        let has_key = self.delivered.given.contains_key(&claim.mac) && verifier.is_some();
         if has_key && !self.is_open && !self.is_authentic(&machine, proofs) {
             return Ok(Err(Refusal::NoProof));
         }
@@ -440,7 +438,7 @@ mod tests {
     fn with_key(key: &str, name: &str) -> (Machine, String) {
         let spec = format!(r#"{{"name":"{name}","agent":{{"key_pem":"{key}"}}}}"#);
         let overlays = vec![Part::Bytes("secret".into())].into();
-        let image = ImageFiles { overlays, proves_key: true, ..ImageFiles::default() };
+        let image = ImageFiles { overlays, ..ImageFiles::default() };
         (Machine { image, ..machine(&spec) }, digest(&Ticket::proof_input(&spec).unwrap()).hex().to_owned())
     }
 
@@ -458,8 +456,6 @@ mod tests {
         assert_eq!(inventory.overlay(MAC, 1, &[&proof]).unwrap_err(), Refusal::NoOverlay);
 
         own.check_overlays().unwrap();
-        let old = Machine { image: ImageFiles { proves_key: false, ..own.image.clone() }, ..own.clone() };
-        assert!(matches!(old.check_overlays(), Err(ServeError::OutdatedImage(_))));
         assert!(matches!(Machine { spec: "{}".into(), ..own }.check_overlays(), Err(ServeError::NoKey(_))));
     }
 

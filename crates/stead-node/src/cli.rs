@@ -16,14 +16,9 @@ use stead_init::{
     state::{BootState, Mode},
 };
 use stead_node_kube::shims;
-use stead_spec::{
-    NodeSpec,
-    metal::SlotStatus,
-    node::{NamespaceBoot, NodeRevision},
-};
+use stead_spec::{NodeSpec, metal::SlotStatus, node::NamespaceBoot};
 
-const USAGE: &str =
-    "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version | --revision
+const USAGE: &str = "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version
        stead-node as|main USER DIRECTORY [--group=GROUP]... [--limit=RESOURCE:SOFT:HARD]...
                   [--capabilities=HEX] [--seccomp] [--no-new-privileges] -- PROGRAM [ARGUMENT]...
        stead-node slots | install BYTES DIGEST < IMAGE
@@ -43,11 +38,6 @@ pub fn main() -> ExitCode {
     match args.as_slice() {
         ["--version" | "-V"] => {
             println!("stead-node {}", env!("CARGO_PKG_VERSION"));
-            ExitCode::SUCCESS
-        }
-        ["--revision"] => {
-            // The host searches this binary for the marker, so the compiler must not split or inline it.
-            print!("{}", std::hint::black_box(NodeRevision::MARKER));
             ExitCode::SUCCESS
         }
         ["check", file] => check(file),

@@ -59,17 +59,6 @@ impl Backend {
         self == Self::Namespace
     }
 
-    /// Returns `None` if images built by Stead's first release can run on this backend. Otherwise, returns the
-    /// backend's name for use in the error message.
-    pub fn later_feature(self) -> Option<&'static str> {
-        match self {
-            Self::Namespace | Self::Qemu => None,
-            Self::Firecracker => Some("the firecracker backend"),
-            Self::Incus => Some("the incus backend"),
-            Self::Metal => Some("bare metal"),
-        }
-    }
-
     /// Returns whether machines run on the remote cluster given by `machine.remote`.
     pub fn is_remote(self) -> bool {
         self == Self::Incus

@@ -9,10 +9,7 @@ use stead_image::ImageError;
 use stead_machine::{
     MachineError,
     backend::ForksUnsupported,
-    node::{
-        compat::CompatError,
-        wait::{NotReady, WaitError},
-    },
+    node::wait::{NotReady, WaitError},
 };
 use stead_os::{CommandError, PathError, chain};
 use stead_spec::Backend;
@@ -129,8 +126,7 @@ pub enum StandaloneError {
     )]
     NoAgent(NodeName),
     #[error(
-        "cannot connect to the agent of machine {0}: its image was built by an older Stead and does not support vsock; \
-         rebuild the image with `stead image build RECIPE` and create a new machine, or use `stead machine console {0}`"
+        "machine {0} still runs the stead-node of an earlier release, whose agent cannot be reached; stop and start the machine"
     )]
     AgentTooOld(NodeName),
     #[error("cannot fork machine {name}: {problem}")]
@@ -204,8 +200,6 @@ pub enum StandaloneError {
     State(#[from] StateError),
     #[error(transparent)]
     Image(#[from] ImageError),
-    #[error(transparent)]
-    Compat(#[from] CompatError),
     #[error(transparent)]
     Agent(Box<ClientError>),
     #[error("{} errors:\n{}", .0.len(), .0.iter().map(|e| format!("- {}", chain(e))).collect::<Vec<_>>().join("\n"))]
@@ -338,7 +332,6 @@ impl Failure for StandaloneError {
             | Self::Serialize(_) => FailureKind::Failed,
             Self::State(source) => source.failure_kind(),
             Self::Image(source) => source.failure_kind(),
-            Self::Compat(source) => source.failure_kind(),
             Self::Agent(source) => source.failure_kind(),
             Self::Several(errors) if !errors.iter().all(Self::is_bad_input) => FailureKind::Failed,
             _ => FailureKind::BadInput,

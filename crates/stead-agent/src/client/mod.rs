@@ -3,7 +3,6 @@
 //! This module defines the requests, and [`transport`] manages their connections. Reaching the node's network is left
 //! to a [`Dial`] implementation.
 
-mod protocol1;
 mod transport;
 
 use crate::{
@@ -42,7 +41,7 @@ use stead_spec::{
         Access, AccessRequest, EngineStatus, ExecRequest, FaultOutcome, FaultRequest, InstanceStatus,
         JoinRequest, JoinTokenRequest, NodeStatus, Readiness, ReconcileReport, ReconcileRequest,
         RemoveMemberRequest, RenewalRequest, ResetRequest, RestoreMemberRequest, ResumeRequest, StopRequest,
-        Token, TrustTokenRequest,
+        Token,
     },
     node::SharedRoute,
 };
@@ -435,12 +434,9 @@ impl Client {
     /// # Errors
     /// Like all engine operations, fails with status 502 if the engine rejects the request.
     pub async fn join_token(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
-        if request.replaces && self.uses_protocol_1("create a join token").await? {
-            return self.replace_member_v1(request).await;
+        if request.replaces {
+            self.require_current_protocol("replace a member").await?;
         }
-        self.request_join_token(request).await
-    }
-    async fn request_join_token(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
         self.post("create a join token", "/v1/engine/join-token", request, self.timeouts.engine).await
     }
     /// Joins the node to a cluster, and waits until it is a member.
@@ -449,21 +445,12 @@ impl Client {
     }
     /// Returns the settings that the engine's standard client (such as `incus` or `kubectl`) needs, and makes the
     /// engine trust that client's certificate.
-    ///
-    /// # Errors
-    /// Returns [`ClientError::Unsupported`] for a protocol 1 agent; use [`Self::trust_token`] instead.
     pub async fn access(&self, request: &AccessRequest) -> Result<Access, ClientError> {
         self.post("get engine credentials", "/v1/engine/access", request, self.timeouts.engine).await
     }
-    /// Creates a one-time token that lets a client add its certificate to the Incus or LXD trust store.
-    pub async fn trust_token(&self, request: &TrustTokenRequest) -> Result<Token, ClientError> {
-        self.post("create a trust token", "/v1/engine/trust-token", request, self.timeouts.engine).await
-    }
     /// Removes another member from the engine's cluster.
     pub async fn remove_member(&self, request: &RemoveMemberRequest) -> Result<(), ClientError> {
-        if self.uses_protocol_1("remove a member").await? {
-            return self.remove_member_v1(request).await;
-        }
+        self.require_current_protocol("remove a member").await?;
         self.post_empty("remove a member", "/v1/engine/remove", request, self.timeouts.engine).await
     }
     /// Returns the reasons why removing a member would lose data. Changes nothing.

@@ -2,7 +2,7 @@
 //!
 //! Short read-only requests reuse idle connections. Requests that stream or change state open a new connection.
 
-use super::{Chunks, Client, Inner, protocol1};
+use super::{Chunks, Client, Inner};
 use crate::error::{ClientError, find};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
@@ -26,6 +26,8 @@ use tokio::{net::TcpStream, time::timeout};
 const MAX_RESPONSE: usize = 16 << 20;
 /// Maximum number of idle connections: one for a poller and one for other requests.
 const MAX_IDLE: usize = 2;
+/// The error with which every agent answers a request for a route that it does not have.
+const NO_ROUTE: &str = "no such path in the agent API";
 /// Response timeout on a reused connection. It is short because the node may be gone, and a retry is cheap.
 const REUSED_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -100,12 +102,15 @@ impl Client {
         Ok(Chunks { operation, client: self.clone(), body: response.into_body() })
     }
 
-    /// Returns whether the agent uses protocol 1. The result is not cached, because the node may boot another image.
-    pub(super) async fn uses_protocol_1(&self, operation: &'static str) -> Result<bool, ClientError> {
+    /// Fails if the agent has an earlier protocol, in which it would ignore the options that protect a member's instances.
+    pub(super) async fn require_current_protocol(&self, operation: &'static str) -> Result<(), ClientError> {
         let request = self.build(operation, Request::get("/v1/status"), empty())?;
         let mut sender = self.connect(operation).await?;
         let response = self.send(operation, &mut sender, request, self.timeouts.request).await?;
-        Ok(protocol_of(response.headers()) == FIRST_PROTOCOL)
+        if protocol_of(response.headers()) < PROTOCOL {
+            return Err(ClientError::Unsupported { operation, node: self.node().clone() });
+        }
+        Ok(())
     }
 
     fn take_idle(&self) -> Option<Sender> {
@@ -162,11 +167,10 @@ impl Client {
     ) -> Result<T, ClientError> {
         let exchange = async {
             let response = self.exchange(operation, sender, request).await?;
-            let version = protocol_of(response.headers());
             let bytes = self.collect(operation, response.into_body()).await?;
             // Wait until the connection task has also seen the end of the response, so the connection can be reused.
             let _ = sender.ready().await;
-            decode(version, &bytes).map_err(|error| self.protocol(operation, error))
+            serde_json::from_slice(&bytes).map_err(|error| self.protocol(operation, error))
         };
         timeout(time_limit, exchange)
             .await
@@ -215,7 +219,7 @@ impl Client {
         let bytes = self.collect(operation, response.into_body()).await?;
         let body = serde_json::from_slice(&bytes)
             .unwrap_or_else(|_| ErrorBody { error: format!("HTTP status {code}"), hint: None });
-        if agent_version < PROTOCOL && code == StatusCode::NOT_FOUND && body.error == protocol1::NO_ROUTE {
+        if code == StatusCode::NOT_FOUND && body.error == NO_ROUTE {
             return Err(ClientError::Unsupported { operation, node: self.node().clone() });
         }
         Err(ClientError::Status { operation, node: self.node().clone(), code: code.as_u16(), body })
@@ -299,16 +303,6 @@ impl Client {
 fn protocol_of(headers: &http::HeaderMap) -> u32 {
     let value = headers.get(PROTOCOL_HEADER).and_then(|v| v.to_str().ok());
     value.and_then(|v| v.parse().ok()).unwrap_or(FIRST_PROTOCOL)
-}
-
-/// Decodes a JSON response from an agent with the given protocol version.
-fn decode<T: DeserializeOwned>(version: u32, json: &[u8]) -> serde_json::Result<T> {
-    if version > FIRST_PROTOCOL {
-        return serde_json::from_slice(json);
-    }
-    let mut response = serde_json::from_slice(json)?;
-    protocol1::complete_status(&mut response);
-    serde_json::from_value(response)
 }
 
 fn configure_socket(tcp: &TcpStream, closing: Closing) -> io::Result<()> {

@@ -19,14 +19,11 @@ use std::{
     path::{Component, Path, PathBuf},
     time::Duration,
 };
-use stead_agent::ClientError;
 use stead_core::{ClusterName, EngineFacts, NodeName, text};
 use stead_files::state;
 use stead_incus::{Client, Dialect, Endpoint, Identity, quorum, tls};
 use stead_network::HostNetworkSpec;
-use stead_spec::agent::{
-    Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState, TrustTokenRequest,
-};
+use stead_spec::agent::{Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState};
 
 /// The start of the name under which an engine trusts the operator's certificate.
 pub const OPERATOR_PREFIX: &str = "stead-operator-";
@@ -91,7 +88,7 @@ async fn engine_access(
     let address = address.ok_or_else(|| remote::never_started(&node))?;
     let request = access_request(&layout, &operator, address);
     // This is the first request that needs the engine's database.
-    let access = request_access(&agent, &request, &operator);
+    let access = agent.access(&request).map_err(ClusterError::from);
     let access = quorum::with_quorum_check(async || probe(record, netns.as_deref(), &agent).await, access)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })??;
@@ -129,34 +126,13 @@ fn member_netns(host: &Host, cluster: &ClusterName) -> Result<Option<String>, Cl
     site.netns(&site.layout(host, cluster))
 }
 
-/// Makes the engine trust the operator's certificate. Protocol 1 agents have no route for this, so with them the
-/// certificate is added using a trust token.
-async fn request_access(
-    agent: &stead_agent::Client,
-    request: &AccessRequest,
-    operator: &stead_agent::Identity,
-) -> Result<Access, ClusterError> {
-    match agent.access(request).await {
-        Err(ClientError::Unsupported { .. }) => {}
-        access => return Ok(access?),
-    }
-    let cluster = &request.cluster;
-    let (client, certificate) = connect(cluster, agent, request.address, operator).await?;
-    if client.server_info().await.map_err(engine_error(cluster, "reach the engine"))?.auth != "trusted" {
-        let token = agent.trust_token(&TrustTokenRequest { client: request.client.clone() }).await?;
-        let added = client.add_own_certificate(&request.client, &token.token).await;
-        added.map_err(engine_error(cluster, "add the client certificate"))?;
-    }
-    Ok(Access::with_remote(client.dialect().facts(), request, &certificate))
-}
-
-/// Returns a client for the Incus or LXD at `address`, and the server certificate that the agent reports.
+/// Returns a client for the Incus or LXD at `address`, whose certificate the agent reports.
 async fn connect(
     cluster: &ClusterName,
     agent: &stead_agent::Client,
     address: SocketAddr,
     operator: &stead_agent::Identity,
-) -> Result<(Client, String), ClusterError> {
+) -> Result<Client, ClusterError> {
     let status = agent.engine().await?;
     let dialect = Dialect::of(status.kind)
         .ok_or_else(|| RequestError::NotIncusOrLxd { cluster: cluster.clone(), engine: status.kind })?;
@@ -173,9 +149,7 @@ async fn connect(
         fingerprint: tls::fingerprint(&der),
         identity: Some(identity),
     };
-    let client = Client::new(dialect, endpoint)
-        .map_err(engine_error(cluster, "prepare a connection to the engine"))?;
-    Ok((client, certificate))
+    Client::new(dialect, endpoint).map_err(engine_error(cluster, "prepare a connection to the engine"))
 }
 
 pub fn engine_error(
@@ -330,7 +304,7 @@ pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, Clu
 pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client, ClusterError> {
     let record = Record::require(&host.any_layout(cluster))?;
     let EngineAccess { operator, address, agent, .. } = engine_access(host, cluster, &record).await?;
-    Ok(connect(cluster, &agent, address, &operator).await?.0)
+    connect(cluster, &agent, address, &operator).await
 }
 
 /// Makes the engine trust the operator's certificate and writes the standard client's configuration files.

@@ -1,6 +1,5 @@
 //! Observes a cluster on this host and applies plans to it. The plan makes all choices.
 
-pub(crate) mod compat;
 mod erase_refusal;
 pub(crate) mod execute;
 pub mod host_access;

@@ -161,7 +161,7 @@ pub(crate) async fn with_engines(
     desired: &Desired,
     events: &Events,
 ) -> Result<Observed, ClusterError> {
-    crate::apply::compat::refuse_newer_agents(&observed)?;
+    refuse_newer_agents(&observed)?;
     if !record.engine.is_none() {
         settle_engines(&mut observed, &record.members, agents, events).await;
     }
@@ -170,6 +170,12 @@ pub(crate) async fn with_engines(
     observed.leaving.clone_from(&record.leaving);
     losses(&mut observed, agents, desired).await;
     Ok(observed)
+}
+
+/// Fails if any node runs an agent from a newer release.
+fn refuse_newer_agents(observed: &Observed) -> Result<(), ClusterError> {
+    let newer = observed.nodes.values().find_map(|node| node.other_version.clone());
+    newer.map_or(Ok(()), |reason| Err(crate::error::RequestError::NewerAgent(reason).into()))
 }
 
 /// Asks the engine about the data that the plan for `desired` would put at risk.

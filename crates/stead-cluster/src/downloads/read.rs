@@ -13,11 +13,9 @@ use stead_cluster_file::{
 use stead_core::http_proxy::HttpProxy;
 use stead_files::state;
 use stead_image::oci::registry::{Access, find_login, read_ca};
-use stead_machine::node::compat::ImageNode;
 use stead_spec::{
     Manifest,
     container_runtime::{Credentials, Runtime},
-    node::NodeRevision,
 };
 
 /// The Debian package that imports images for CRI-O. An image's manifest does not list CRI-O itself.
@@ -35,17 +33,6 @@ pub(super) fn inputs(
     let remembered: Remembered = state::read_json(&file(layout))?.unwrap_or_default();
     let variables = &host.registry.proxies;
     let environment = HttpProxy::from_variables(&variables.http, &variables.https, &variables.exceptions);
-    let mut outdated_image = None;
-    if environment != Ok(None) || remembered.environment_proxy.is_some() {
-        for image in images.iter().filter(|image| image.boot.is_some()) {
-            let store = host.stores().of(&image.name)?;
-            if ImageNode::read(image, |digest| store.blob(digest))?.revision
-                < NodeRevision::KUBERNETES_OPTIONS
-            {
-                outdated_image = Some(image.name.clone());
-            }
-        }
-    }
     let options = record.spec.kubernetes.clone().unwrap_or_default();
     if let Some(image) = images.first().filter(|image| !image.packages.contains_key(CRIO_IMPORTER))
         && options.runtime == Runtime::Crio
@@ -68,7 +55,6 @@ pub(super) fn inputs(
         credentials: credentials(&options, &record.base_dir, &host.registry, &remembered.credentials, warn)?,
         followed_default: Record::load(layout)?.is_some_and(|old| old.spec.http_proxy.is_none()),
         environment,
-        outdated_image,
         ca_files,
         remembered,
         location: if record.spec.machine.remote.is_some() { NodeLocation::Elsewhere } else { location },

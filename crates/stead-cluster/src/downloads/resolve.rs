@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use stead_cluster_file::{ClusterSpec, Network};
 use stead_core::{
-    HttpUrl, ImageName, KeyError,
+    HttpUrl, KeyError,
     http_proxy::{HttpProxy, ProxyChoice, ProxySource},
 };
 use stead_image::oci::cache::CacheSettings;
@@ -27,8 +27,6 @@ pub(super) struct Inputs {
     pub environment: Result<Option<HttpProxy>, KeyError>,
     /// Whether the cluster exists, and its previous file had no `http_proxy` key.
     pub followed_default: bool,
-    /// One of the cluster's images whose `stead-node` does not support a proxy.
-    pub outdated_image: Option<ImageName>,
     /// The contents of the CA files, keyed by their paths in the cluster file.
     pub ca_files: BTreeMap<String, String>,
     pub credentials: BTreeMap<String, Credentials>,
@@ -69,18 +67,12 @@ pub(super) fn resolve(
         Some(ProxyChoice::Fixed(proxy)) => Some(HttpProxy::clone(proxy)),
         _ => environment_proxy.clone(),
     };
-    let proxy = match (&host_proxy, &spec.http_proxy, &inputs.outdated_image) {
-        (None, ..) => None,
-        (Some(proxy), Some(_), _) => Some(node_proxy(proxy, &internal, &mut services)?),
+    let proxy = match (&host_proxy, &spec.http_proxy) {
+        (None, _) => None,
+        (Some(proxy), Some(_)) => Some(node_proxy(proxy, &internal, &mut services)?),
         // Without the key, the environment must neither give an isolated cluster egress nor make `up` fail.
-        (Some(proxy), None, _) if !is_reachable(proxy) => None,
-        (Some(_), None, Some(image)) => {
-            warn(format!(
-                "the nodes do not use this host's proxy, because image {image} is too old; rebuild it"
-            ));
-            None
-        }
-        (Some(proxy), None, None) => node_proxy(proxy, &internal, &mut services)
+        (Some(proxy), None) if !is_reachable(proxy) => None,
+        (Some(proxy), None) => node_proxy(proxy, &internal, &mut services)
             .inspect_err(|e| warn(format!("the nodes do not use this host's proxy: {e}")))
             .ok(),
     };

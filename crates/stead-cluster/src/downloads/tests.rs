@@ -12,7 +12,6 @@ fn inputs(https_proxy: &str) -> Inputs {
     Inputs {
         environment: HttpProxy::from_variables("", https_proxy, ".corp"),
         followed_default: false,
-        outdated_image: None,
         ca_files: BTreeMap::new(),
         credentials: BTreeMap::new(),
         remembered: Remembered::default(),
@@ -83,14 +82,12 @@ fn a_changed_environment_applies_only_on_request() {
 #[test]
 fn an_unusable_proxy_is_an_error_only_if_the_file_asks_for_it() {
     let elsewhere = || Inputs { location: NodeLocation::Elsewhere, ..inputs("u:hunter2@localhost:1") };
-    let outdated = Inputs { outdated_image: Some("old".parse().unwrap()), ..inputs("proxy:1") };
-    for (inputs, expected) in
-        [(elsewhere(), "only to nodes that run on this host"), (outdated, "old is too old")]
-    {
-        let (downloads, warnings) = run(NAT, inputs);
-        assert!(warnings.contains(expected) && !warnings.contains("hunter2"), "{warnings}");
-        assert_eq!(proxy_of(downloads), None);
-    }
+    let (downloads, warnings) = run(NAT, elsewhere());
+    assert!(
+        warnings.contains("only to nodes that run on this host") && !warnings.contains("hunter2"),
+        "{warnings}"
+    );
+    assert_eq!(proxy_of(downloads), None);
     assert!(run("http_proxy: environment", elsewhere()).0.unwrap_err().starts_with("http_proxy: "));
     assert!(
         run("kubernetes: {image_cache: true}", elsewhere())

@@ -20,7 +20,7 @@ pub enum FaultProblem {
     NoFile(String),
     /// Contains the description of the pod.
     #[error(
-        "cannot partition {0}: its node has an image from an older Stead, which lets NodePort traffic through"
+        "cannot partition {0}: its node still runs the stead-node of an earlier release, which lets NodePort traffic through"
     )]
     LeakyPartition(String),
     #[error("cannot change the fault \"{fault}\"")]

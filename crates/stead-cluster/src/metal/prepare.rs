@@ -25,7 +25,7 @@ use std::{
 use stead_cluster_file::ClusterSpec;
 use stead_core::{EngineKind, NodeName};
 use stead_image::boot_media::{self, BootImage};
-use stead_machine::{NodeMachine, backend::BARE_METAL, node::compat::ImageNode};
+use stead_machine::{NodeMachine, backend::BARE_METAL};
 use stead_metal::ImageFiles;
 use stead_spec::{DATA_SERIAL, NodeSpec, node::NetworkSpec};
 
@@ -59,14 +59,13 @@ pub(super) async fn prepare(
     let store = host.stores().of(&spec.image)?;
     let (digest, manifest) = store.manifest(&spec.image)?;
     boot_media::check_architecture(&spec.image, &manifest)?;
-    let image_node = ImageNode::read(&manifest, |digest| store.blob(digest))?;
     let engine = resolve_engine(&spec, &manifest)?;
     let layout = host.metal_layout(&spec.name);
     let old = Record::load(&layout)?;
     let record = Record {
         schema: 1,
         original_dir: None,
-        machine_resources: machine_resources(old.as_ref(), engine, &store, [&manifest])?,
+        machine_resources: machine_resources(old.as_ref(), engine),
         members: old.as_ref().map(|old| old.members.clone()).unwrap_or_default(),
         leaving: old.as_ref().map(|old| old.leaving.clone()).unwrap_or_default(),
         restoring: old.as_ref().and_then(|old| old.restoring.clone()),
@@ -110,10 +109,6 @@ pub(super) async fn prepare(
     for (mut spec, node) in specs.into_iter().zip(record.spec.resolve()) {
         adapt_network(&mut spec.network, &record.spec);
         downloads.configure(&mut spec);
-        if let Ok(Some(published)) = bare_metal::spec(&layout, &spec.name) {
-            crate::domain::keep_names(&mut spec, &published);
-        }
-        image_node.check(&spec, BARE_METAL, false)?;
         let boot = |mac| BootFile {
             mac,
             image: image.clone(),

@@ -4,7 +4,7 @@
 use super::{down, power};
 use crate::{
     Cluster, ClusterError, Events, LockedCluster, Plan, Record,
-    apply::{compat, memory},
+    apply::memory,
     blocking::blocking,
     faults::life_cycle::{self, Halting},
     plan::{Power, Repair, desired::Desired},
@@ -55,7 +55,7 @@ async fn find(cluster: &Cluster, desired: &Desired) -> Result<Vec<Repair>, Clust
     if has_orphans(cluster).await? {
         repairs.push(Repair::StopOrphans);
     }
-    if compat::outdated_network(&cluster.layout).is_some() {
+    if crate::migrate::outdated_network(&cluster.layout).is_some() {
         repairs.push(Repair::ReplaceNetworkSupervisor);
     }
     for node in &desired.nodes {
@@ -74,7 +74,7 @@ async fn repair(cluster: &LockedCluster, repairs: &[Repair], events: &Events) ->
             Repair::FinishStops { nodes } => power::reach(cluster, nodes.clone(), Power::Off, events).await?,
             Repair::StopOrphans => down::kill_orphans(layout, events).await?,
             Repair::ReplaceNetworkSupervisor => {
-                compat::replace_network_supervisor(&cluster.host, layout, events).await?
+                crate::migrate::replace_network_supervisor(&cluster.host, layout, events).await?
             }
             Repair::DiscardMemory { node, reason } => memory::discard(layout, node, reason, events)?,
         }

@@ -36,7 +36,7 @@ use stead_spec::{
     Manifest,
     manifest::Artifact,
     metal::{ImageContents, check, cmdline},
-    node::{LAYER_KEY_LENGTH, LAYER_KEYS, NodeRevision, NodeSpec, VmBoot},
+    node::{LAYER_KEY_LENGTH, LAYER_KEYS, NodeSpec, VmBoot},
 };
 
 /// The only architecture with boot loader support.
@@ -74,7 +74,6 @@ pub struct BootImage {
     overlays: usize,
     /// The layer with the recipe's `files`.
     recipe_files: Option<PathBuf>,
-    stead_node: PathBuf,
     /// Whether other users can read all layers, and may therefore read a medium that contains them.
     is_shared: bool,
     /// A shared store lock that protects the files from garbage collection.
@@ -126,10 +125,9 @@ impl BootImage {
         files.extend((0..).map(VmBoot::layer_serial).zip(layers));
         let of_recipe = manifest.layers.iter().rev().take_while(|layer| layer.name.starts_with("overlay:"));
         let overlays = of_recipe.count() + overlays.len();
-        let stead_node = store.blob(&boot.stead_node.digest);
         let recipe_files = manifest.layers.iter().find(|layer| layer.name == "files");
         let recipe_files = recipe_files.map(|layer| store.blob(&layer.artifact.digest));
-        Ok(Self { contents, files, overlays, recipe_files, stead_node, is_shared, _shared: shared })
+        Ok(Self { contents, files, overlays, recipe_files, is_shared, _shared: shared })
     }
 
     /// Returns the path of the named file. Every name that Stead requests exists, so an error indicates a bug.
@@ -144,11 +142,6 @@ impl BootImage {
     /// Returns the layers, lowest first.
     pub fn layers(&self) -> impl Iterator<Item = &(String, PathBuf)> {
         self.files.iter().skip(2)
-    }
-
-    /// Returns the revision of the image's `stead-node`, which it reads.
-    pub fn revision(&self) -> Result<NodeRevision> {
-        Ok(NodeRevision::of_binary(&fs::read(&self.stead_node).at("read", &self.stead_node)?))
     }
 
     /// Returns the generated text files that accompany the image in a slot or on an ISO.

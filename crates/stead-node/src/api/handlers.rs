@@ -317,7 +317,7 @@ fn negotiate(request: &Request<Incoming>) -> Result<u32, ApiError> {
             "this agent supports protocol versions {FIRST_PROTOCOL} to {PROTOCOL}, but the request uses \
              version {requested}"
         );
-        ApiError::new(StatusCode::BAD_REQUEST, reason).hint("rebuild this node's image with a newer Stead")
+        ApiError::new(StatusCode::BAD_REQUEST, reason).hint("restart this node with a newer Stead")
     })
 }
 

@@ -230,7 +230,7 @@ fn read(host: &Host, file: &Path, keys: Keys) -> Result<(LockedCluster, Option<S
     }
     let warning = match keys {
         Keys::Shared => None,
-        Keys::Default | Keys::Own => give_up_keys(host, &record, scratch.path())?,
+        Keys::Default | Keys::Own => give_up_keys(&record, scratch.path())?,
     };
     let dir = layout.dir();
     // The rename makes the cluster appear atomically.
@@ -239,7 +239,7 @@ fn read(host: &Host, file: &Path, keys: Keys) -> Result<(LockedCluster, Option<S
 }
 
 /// Removes Stead's CA from an unpacked cluster, and marks the engine's keys for rotation. Returns a warning if they stay.
-fn give_up_keys(host: &Host, record: &Record, unpacked: &Path) -> Result<Option<String>, ClusterError> {
+fn give_up_keys(record: &Record, unpacked: &Path) -> Result<Option<String>, ClusterError> {
     let pki = unpacked.join("pki");
     stead_os::ignore_missing(fs::remove_dir_all(&pki)).map_err(ClusterError::file("remove", &pki))?;
     let has_disks = |node: &NodeName| {
@@ -250,7 +250,7 @@ fn give_up_keys(host: &Host, record: &Record, unpacked: &Path) -> Result<Option<
     if !record.members.iter().any(has_disks) {
         return Ok(None);
     }
-    match rotate::obstacle(host, record, &record.image)? {
+    match rotate::obstacle(record) {
         Some(reason) => Ok(Some(rotate::sharing_warning(record, reason))),
         None => {
             // Restoring this backup would bring the original's keys back. The archive still has it.

@@ -9,12 +9,9 @@ mod kubernetes;
 
 use std::{fs, path::Path, time::Duration};
 use stead_cluster::{
-    Cluster, ClusterError, Events, Host, Layout, LockedCluster, Record, down, down::DownMode, up,
-    up::UpReport,
+    Cluster, ClusterError, Events, Layout, LockedCluster, Record, down, down::DownMode, up, up::UpReport,
 };
-use stead_core::Digest;
-use stead_machine::node::compat::ImageNode;
-use stead_spec::{kubernetes::Bootstrap, node::NodeRevision};
+use stead_spec::kubernetes::Bootstrap;
 
 /// How long admission webhooks may take to start.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(180);
@@ -59,25 +56,16 @@ pub fn is_rotating(layout: &Layout) -> bool {
     layout.dir().join(Layout::KEYS_ROTATING).exists()
 }
 
-/// Returns why the keys of a stopped cluster with this image cannot be rotated.
-pub(crate) fn obstacle(
-    host: &Host,
-    record: &Record,
-    image: &Digest,
-) -> Result<Option<&'static str>, ClusterError> {
+/// Returns why the keys of a stopped cluster cannot be rotated.
+pub(crate) fn obstacle(record: &Record) -> Option<&'static str> {
     if !record.engine.has_control_planes() {
-        return Ok(record.engine.is_none().then_some("its cluster has no engine"));
+        return record.engine.is_none().then_some("its cluster has no engine");
     }
-    if record.spec.kubernetes.as_ref().is_some_and(|settings| settings.bootstrap == Bootstrap::Kubeadm) {
-        return Ok(Some("kubeadm manages its cluster"));
+    let settings = record.spec.kubernetes.as_ref()?;
+    if settings.bootstrap == Bootstrap::Kubeadm {
+        return Some("kubeadm manages its cluster");
     }
-    if record.spec.kubernetes.as_ref().is_some_and(stead_cluster_file::Kubernetes::has_separate_wal) {
-        return Ok(Some("its cluster sets etcd's `wal-dir`"));
-    }
-    let store = host.store()?;
-    let manifest = store.manifest_of(image)?;
-    let is_old = ImageNode::read(&manifest, |digest| store.blob(digest))?.revision < NodeRevision::NEW_KEYS;
-    Ok(is_old.then_some("its image is too old; update the original to a rebuilt image first"))
+    settings.has_separate_wal().then_some("its cluster sets etcd's `wal-dir`")
 }
 
 /// Gives a running cluster new keys, and restarts it so that all components and workloads use them.

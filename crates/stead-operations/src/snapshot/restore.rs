@@ -192,12 +192,10 @@ fn choose_keys(
     action: Action,
     keys: Keys,
 ) -> Result<(bool, Option<String>), ClusterError> {
-    let Cluster { host, layout, .. } = cluster;
+    let Cluster { layout, .. } = cluster;
     let (name, source) = (cluster.name(), &snapshot.name);
     let obstacle = match snapshot.memory.is_empty() {
-        true => {
-            rotate::obstacle(host, record, snapshot.images.get(&record.spec.image).unwrap_or(&record.image))?
-        }
+        true => rotate::obstacle(record),
         false => Some("its nodes have their keys in memory; take a snapshot without --memory"),
     };
     let was_rotated = layout.dir().join(Layout::KEYS_ROTATED).exists();

@@ -171,15 +171,17 @@ pub struct TimelineEvent {
     /// Milliseconds since the node's init process started.
     pub at_ms: u64,
     /// The machine-readable event type. Programs must use this instead of parsing `event`.
+    #[serde(default)]
     pub kind: EventKind,
     /// A human-readable description, such as `root mounted` or `service incusd ready`.
     pub event: String,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EventKind {
     /// A boot stage completed.
+    #[default]
     Boot,
     /// The interfaces were configured, or a DHCP lease was obtained.
     Network,
@@ -236,9 +238,11 @@ pub struct ServiceStatus {
     pub state: ServiceState,
     /// When the service entered this state or was last started, in milliseconds on the same clock as
     /// [`NodeStatus::uptime_ms`].
+    #[serde(default)]
     pub since_ms: u64,
     /// Whether the current process has passed a readiness check. A service without a check is [`ServiceState::Ready`]
     /// as soon as it starts, even if it is about to fail.
+    #[serde(default)]
     pub checked: bool,
     /// The PID inside the node, if the service is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -5,10 +5,8 @@
 //! are separate drives, from `layer0` (lowest) to `layerN`, with boot overlays last.
 
 mod container;
-mod revision;
 
 pub use container::{Container, HOST_FILES, SECRET_FILES, Sharing, Volume};
-pub use revision::NodeRevision;
 use stead_core::KeyError;
 pub use stead_core::engine::ENGINE_PORT;
 

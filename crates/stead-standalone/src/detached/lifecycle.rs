@@ -49,10 +49,6 @@ impl Detached {
         if record.attended && !backend::has_management_nic(machine.spec.backend) {
             return Err(StandaloneError::NoAgentAccess(machine.spec.backend));
         }
-        if let Some(obstacle) = machine.agent_obstacle.filter(|_| record.attended || record.member.is_some())
-        {
-            return Err(obstacle.into());
-        }
         if new.dir.exists() {
             // The machine's state files were deleted by hand, but the machine may still be running.
             if new.root_disk_file().exists() {

@@ -2,7 +2,7 @@
 
 use super::{
     disk::{ROOT_DISK_SERIAL, check_no_loop_device},
-    params::{Console, MachineParams},
+    params::MachineParams,
 };
 use crate::{
     error::{Result, StandaloneError},
@@ -18,11 +18,10 @@ use stead_image::Store;
 use stead_machine::{
     disks,
     machine::{Drive, NodeFiles},
-    node::compat::ImageNode,
 };
 use stead_spec::{
     Backend, MachineFile, Manifest, NodeSpec,
-    node::{DATA_LABEL, NodeRevision, RootUpper},
+    node::{DATA_LABEL, RootUpper},
 };
 
 /// Number of bytes needed to recognise a kernel image (`Documentation/arch/x86/boot.rst`).
@@ -81,21 +80,19 @@ pub(super) fn kernel_boot(file: &MachineFile, base: &Path) -> Result<BootConfig>
 pub(super) struct Image {
     store: Store,
     manifest: Manifest,
-    pub node: ImageNode,
 }
 
 impl Image {
     pub(super) fn read(host: &Host, image: &Digest) -> Result<Self> {
         let store = host.store_containing(image)?;
         let manifest = store.manifest_of(image)?;
-        let node = ImageNode::read(&manifest, |digest| store.blob(digest))?;
-        Ok(Self { store, manifest, node })
+        Ok(Self { store, manifest })
     }
 }
 
 pub(super) fn image_boot(
     host: &Host,
-    Image { store, manifest, node: image_node }: &Image,
+    Image { store, manifest }: &Image,
     backend: Backend,
     mut node: NodeSpec,
     params: MachineParams<'_>,
@@ -104,13 +101,6 @@ pub(super) fn image_boot(
     let kernel = boot.vmlinux.as_ref().zip(boot.initrd.as_ref()).filter(|_| backend.has_kernel());
     if backend.has_kernel() && kernel.is_none() {
         return Err(StandaloneError::ImageWithoutKernel(manifest.name.clone()));
-    }
-    image_node.check(&node, backend, params.file.fork == Some(true))?;
-    if !backend.has_kernel() {
-        image_node.require(NodeRevision::SECOND, "standalone machines on the host's kernel")?;
-    }
-    if matches!(params.console, Console::Program(_)) {
-        image_node.require(NodeRevision::SECOND, "running a command as the machine's main program")?;
     }
     let layers: Vec<PathBuf> =
         manifest.layers.iter().map(|layer| store.blob(&layer.artifact.digest)).collect();

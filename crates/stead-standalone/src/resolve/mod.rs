@@ -26,12 +26,11 @@ use stead_machine::{
     Accelerator, backend, disks,
     host::HostFacts,
     machine::{Drive, Machine, Nic},
-    node::compat::CompatError,
 };
 use stead_spec::{
     Backend, BackendChoice, NodeSpec,
     machine::{GRACE_SECONDS, KEEP_SIZE},
-    node::{DATA_LABEL, NodeRevision},
+    node::DATA_LABEL,
 };
 
 /// The minimum size for memory that is specified as a percentage of the host's memory. It is enough for a kernel and a
@@ -53,8 +52,6 @@ pub struct ResolvedMachine {
     pub spec: Machine,
     /// The node spec. `None` unless the machine boots a Stead image.
     node: Option<NodeSpec>,
-    /// Why the backend cannot reach the agent of this image, if it cannot. The machine then runs without an agent.
-    pub(crate) agent_obstacle: Option<CompatError>,
     cloud_init: Option<user_data::Seed>,
     /// The size for the root disk, if it has to be created.
     root_disk_size: Bytes,
@@ -91,12 +88,7 @@ impl ResolvedMachine {
         let nics = (0..).zip(file.nics()).map(|(at, word)| resolve_nic(at, word, &seed, params));
         let mut nics: Vec<Nic> = nics.collect::<Result<_, _>>()?;
         let image = params.image.map(|image| Image::read(host, image)).transpose()?;
-        let agent_obstacle = image.as_ref().filter(|_| backend::uses_vsock(backend)).and_then(|image| {
-            image.node.require(NodeRevision::FOURTH, "connections to the agent over vsock").err()
-        });
-        if agent_obstacle.is_none()
-            && let Some(management) = management_nic(backend, &mut nics, &seed, params)
-        {
+        if let Some(management) = management_nic(backend, &mut nics, &seed, params) {
             nics.push(management);
         }
         let mut disks: Vec<Drive> = (0..)
@@ -112,9 +104,7 @@ impl ResolvedMachine {
         let boot = match &image {
             Some(image) => {
                 let mut node = node_spec(params, backend, &nics)?;
-                if image.node.revision >= NodeRevision::SHUTDOWN_TIMEOUT {
-                    node.shutdown_timeout_s = node.shutdown_timeout_s.or(file.grace.map(shutdown_timeout_s));
-                }
+                node.shutdown_timeout_s = node.shutdown_timeout_s.or(file.grace.map(shutdown_timeout_s));
                 image_boot(host, image, backend, node, params)?
             }
             None if file.boot_disk().is_some() => BootConfig::default(),
@@ -185,7 +175,6 @@ impl ResolvedMachine {
         Ok(Self {
             spec,
             node,
-            agent_obstacle,
             cloud_init,
             root_disk_size: file.keep_size.unwrap_or(KEEP_SIZE),
             image: params.image.map(Digest::prefix_bytes).unwrap_or_default(),

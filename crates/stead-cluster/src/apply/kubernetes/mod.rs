@@ -4,12 +4,12 @@
 //! Agents of older images lack the routes for this. Their nodes count as ready once they are online.
 
 mod crash_loop;
-pub(crate) mod network_policy;
 mod readiness;
 
 pub(crate) use crash_loop::watch as watch_crash_loops;
 
 use crate::{ClusterError, Events, error::Unhealthy, plan::desired::DesiredNode};
+use futures_util::future::join_all;
 use std::time::{Duration, Instant};
 use stead_agent::{Client, ClientError, Timeouts};
 use stead_cluster_file::ClusterSpec;
@@ -62,7 +62,12 @@ pub(crate) async fn finish(
     events: &Events,
 ) -> Result<Vec<String>, ClusterError> {
     let Some(first) = members.first() else { return Ok(Vec::new()) };
-    network_policy::warn_if_ignored(first, cluster, events).await?;
+    if first.spec.enforces_network_policies() && first.spec.network_policy.is_none() {
+        join_all(
+            members.iter().map(|member| crate::migrate::warn_of_ignored_policies(&member.agent, events)),
+        )
+        .await;
+    }
     let request = request(first, members);
     let mut applied = Vec::new();
     // The manifests may contain the network plugin, so they come first. Some of them may in turn need running pods.
@@ -105,8 +110,8 @@ async fn reconcile(
                 let has_labels = request.nodes.values().any(|node| !node.labels.is_empty());
                 if has_labels || !request.manifests.is_empty() {
                     events.warning(format!(
-                        "{} runs an image from an older Stead, which neither checks nor updates manifests, labels \
-                         and taints; rebuild the image with `stead image build`",
+                        "{} still runs the stead-node of an earlier release, which neither checks nor updates manifests, \
+                         labels and taints; restart the node",
                         through.name()
                     ));
                 }

@@ -367,7 +367,7 @@ pub(crate) async fn obstacle(
     match through.check_removal(&request).await {
         // An older agent checks a member only when it evacuates it.
         Err(e) if kubernetes::is_unsupported(&e) => Ok((force && seen.has_data_disk()).then(|| {
-            format!("cannot remove {node}: the cluster's image is too old to list the volumes of a node that is down")
+            format!("cannot remove {node}: the other members must be restarted before they can list the volumes of a node that is down")
         })),
         reasons => Ok(reasons?.into_iter().next()),
     }

@@ -8,30 +8,12 @@ use crate::{
 };
 use std::fs;
 use stead_core::EngineKind;
-use stead_image::{
-    Store,
-    kernel::config::{Config, Setting},
-};
-use stead_machine::node::compat::ImageNode;
-use stead_spec::{Manifest, kubernetes::ProxyMode, node::NodeRevision};
+use stead_image::kernel::config::{Config, Setting};
+use stead_spec::kubernetes::ProxyMode;
 
-/// Returns the value of [`Record::machine_resources`]: that of the existing record, or for a new cluster, whether all of
-/// its images support it.
-pub(crate) fn machine_resources<'a>(
-    old: Option<&Record>,
-    engine: EngineKind,
-    store: &Store,
-    images: impl IntoIterator<Item = &'a Manifest>,
-) -> Result<bool, ClusterError> {
-    if old.is_some() || !engine.has_control_planes() {
-        return Ok(old.is_some_and(|old| old.machine_resources));
-    }
-    for image in images.into_iter().filter(|image| image.engine == engine) {
-        if ImageNode::read(image, |digest| store.blob(digest))?.revision < NodeRevision::KUBERNETES_OPTIONS {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+/// Returns the value of [`Record::machine_resources`]. An existing cluster keeps its own.
+pub(crate) fn machine_resources(old: Option<&Record>, engine: EngineKind) -> bool {
+    old.map_or(engine.has_control_planes(), |old| old.machine_resources)
 }
 
 /// Fails if kube-proxy would use IPVS on this host's kernel, and the kernel's configuration shows that it cannot.

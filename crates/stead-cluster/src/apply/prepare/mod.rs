@@ -9,7 +9,7 @@ pub use crate::cluster::UpRequest;
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
-    apply::{compat, manifests},
+    apply::manifests,
     blocking::blocking,
     downloads::{Downloads, NodeLocation},
     error::{NodeProblem, RequestError},
@@ -120,10 +120,9 @@ pub(crate) async fn prepare(
                 spec.name) }.into());
         }
     }
-    let all_images = images.values().chain([&manifest]);
     let record = Record {
         schema: 1,
-        machine_resources: kubernetes::machine_resources(old.as_ref(), engine, &store, all_images)?,
+        machine_resources: kubernetes::machine_resources(old.as_ref(), engine),
         original_dir: old.as_ref().filter(|r| r.base_dir == base_dir).and_then(|r| r.original_dir.clone()),
         members: old.as_ref().map(|r| r.members.clone()).unwrap_or_default(),
         default_disks: old.as_ref().is_none_or(|r| r.default_disks),
@@ -174,7 +173,6 @@ pub(crate) async fn prepare(
             .for_each(|node| crate::domain::rename(&mut node.spec, &record.spec, &original));
         desired.network.dns_name = Some(name);
     }
-    compat::adapt(&mut desired, &record.spec, &store, images.values().chain([&manifest]))?;
     if let Some(hosting) = desired.nodes.first().and_then(|node| node.machine.hosting.as_ref()) {
         let hint = "list remotes with `stead fleet remotes`, or add one with `stead fleet trust`";
         hosting.check().map_err(|e| RequestError::Key {

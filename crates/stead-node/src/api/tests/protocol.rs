@@ -1,13 +1,10 @@
 //! Tests compatibility between agents and clients with different protocol versions.
 
 use super::{ca, client, name, node};
-use bytes::BytesMut;
 use std::sync::{Arc, Mutex};
-use stead_agent::{ClientError, frame, frame::Frame, pki::OffsetDateTime, tls};
+use stead_agent::{ClientError, pki::OffsetDateTime, tls};
 use stead_core::Failure;
-use stead_spec::agent::{
-    EventKind, ExecExit, JoinTokenRequest, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest,
-};
+use stead_spec::agent::{EventKind, JoinTokenRequest, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpListener,
@@ -41,7 +38,6 @@ async fn scripted_agent(responses: Vec<Vec<u8>>) -> (stead_agent::Client, Receiv
             log.lock().unwrap().push(format!("{path}{}", String::from_utf8(body).unwrap()));
             stream.write_all(&response).await.unwrap();
             stream.flush().await.unwrap();
-            // Closing with unread exec frames would reset the connection.
             tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
         }
     });
@@ -63,76 +59,37 @@ fn ok(body: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn the_status_of_a_protocol_1_agent_is_translated() {
+async fn the_status_of_a_protocol_1_agent_is_read() {
     let (agent, _) = scripted_agent(vec![ok(FIRST_STATUS)]).await;
     assert_eq!(agent.status().await.unwrap().timeline[0].kind, EventKind::Boot);
 }
 
 #[tokio::test]
-async fn route_missing_in_protocol_1_is_reported_as_unsupported() {
+async fn a_missing_route_asks_for_a_restart() {
     let missing = |reason: &str| http("404 Not Found", "", &format!(r#"{{"error":"{reason}"}}"#));
     let (agent, _) = scripted_agent(vec![missing("no such path in the agent API"), missing("no file")]).await;
     let error = agent.back_up().await.unwrap_err();
     assert!(matches!(error, ClientError::Unsupported { .. }), "{error:?}");
-    assert!(error.hint().unwrap().contains("rebuild the node's image"));
+    assert!(error.hint().unwrap().contains("restart the node"));
     assert_eq!(super::code(&agent.get_files_stream("/x").await.unwrap_err()), 404);
 }
 
-/// Sends a request to remove n2 to a protocol 1 agent whose engine database contains `rows`. Returns the removal
-/// requests that the agent received.
-async fn remove(rows: &str, force: bool, stays: bool) -> (Result<(), ClientError>, Vec<String>) {
-    let mut exec = BytesMut::from(
-        "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stead-exec\r\n\r\n",
-    );
-    for frame in [Frame::Stdout(rows.to_owned().into()), Frame::Exit(ExecExit { code: 0, error: None })] {
-        frame::encode(&frame, &mut exec).unwrap();
-    }
-    let engine = ok(r#"{"kind":"incus","state":"online"}"#);
-    let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), engine, exec.to_vec(), ok("")]).await;
-    let request = RemoveMemberRequest {
+#[tokio::test]
+async fn a_protocol_1_agent_is_never_asked_to_remove_a_member() {
+    let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), ok(FIRST_STATUS), ok("")]).await;
+    let removal = RemoveMemberRequest {
         member: name("n2"),
         address: None,
-        force,
+        force: false,
         if_unused: true,
-        drain_only: stays,
+        drain_only: true,
         shared_paths: Vec::new(),
     };
-    let result = agent.remove_member(&request).await;
-    let received = received.lock().unwrap();
-    (result, received.iter().filter_map(|r| r.strip_prefix("/v1/engine/remove")).map(str::to_owned).collect())
-}
-
-#[tokio::test]
-async fn options_that_a_protocol_1_agent_ignores_still_protect_instances() {
-    let used = "| member:renamed |\n| persistent:web |";
-    let (result, sent) = remove(used, true, false).await;
-    assert!(
-        matches!(result, Err(ClientError::WouldLoseData { .. })) && sent.is_empty(),
-        "{result:?} {sent:?}"
-    );
-    let (result, sent) = remove(used, false, true).await;
-    assert!(result.is_ok() && sent.is_empty(), "{result:?} {sent:?}");
-    let (result, sent) = remove(used, false, false).await;
-    result.unwrap();
-    assert_eq!(sent, [r#"{"member":"renamed","force":false}"#]);
-}
-
-#[tokio::test]
-async fn a_protocol_1_agent_replaces_a_lost_member_but_not_a_running_one() {
-    let refusal =
-        |reason: &str| http("502 Bad Gateway", "", &format!(r#"{{"error":"n2 is a member {reason}"}}"#));
-    let request =
+    assert!(matches!(agent.remove_member(&removal).await, Err(ClientError::Unsupported { .. })));
+    let replacement =
         JoinTokenRequest { member: name("n2"), address: None, control_plane: false, replaces: true };
-    let lost = refusal("that does not answer and still holds instance web: remove it first");
-    let (agent, received) =
-        scripted_agent(vec![ok(FIRST_STATUS), lost, ok(""), ok(r#"{"token":"t"}"#)]).await;
-    assert_eq!(agent.join_token(&request).await.unwrap().token, "t");
-    assert_eq!(received.lock().unwrap()[2], r#"/v1/engine/remove{"member":"n2","force":true}"#);
-
-    let running = refusal("already and answers with the cluster's certificate");
-    let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), running, ok("")]).await;
-    assert_eq!(super::code(&agent.join_token(&request).await.unwrap_err()), 502);
-    assert_eq!(received.lock().unwrap().len(), 2);
+    assert!(matches!(agent.join_token(&replacement).await, Err(ClientError::Unsupported { .. })));
+    assert_eq!(*received.lock().unwrap(), ["/v1/status", "/v1/status"]);
 }
 
 #[tokio::test]
@@ -158,6 +115,6 @@ async fn agent_responds_in_the_requested_version_and_rejects_unknown_versions() 
         let response = super::http::raw_response(&node, &super::http::head(line, &header)).await;
         assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{line} {header}: {response}");
         assert!(response.contains(&version_header(version)), "{response}");
-        assert_eq!(status == 400, response.contains("rebuild this node's image"), "{response}");
+        assert_eq!(status == 400, response.contains("restart this node"), "{response}");
     }
 }

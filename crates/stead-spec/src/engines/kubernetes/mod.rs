@@ -98,22 +98,6 @@ impl KubernetesSpec {
         let first = |range: &IpNet| range.hosts().find(|address| *address != range.network());
         self.service_cidrs.iter().filter_map(first).collect()
     }
-
-    /// Returns a setting that needs [`NodeRevision::KUBERNETES_OPTIONS`](crate::node::NodeRevision), if there is one.
-    pub(crate) fn newer_setting(&self) -> Option<&'static str> {
-        let arguments = self.components.get(&Component::Apiserver).map(|options| &options.arguments);
-        let has = |prefix: &str| arguments.is_some_and(|all| all.keys().any(|name| name.starts_with(prefix)));
-        // Earlier nodes pass arguments that exclude these, unless the user overrides them.
-        let authenticates = (has("oidc-") || has("anonymous-auth")) && !has("authentication-config");
-        let authorizes = has("authorization-config") && !has("authorization-mode");
-        let settings = [
-            (self.network_policy.is_some(), "`kubernetes.network_policy`"),
-            (!self.node_resources.is_host(), "`kubernetes.node_resources`"),
-            (authenticates, "the API server's `oidc-*` and `anonymous-auth` arguments"),
-            (authorizes, "the API server's `authorization-config` argument"),
-        ];
-        settings.into_iter().find(|(used, _)| *used).map(|(_, name)| name)
-    }
 }
 
 /// A container registry that runs on one of the nodes, without TLS or authentication.

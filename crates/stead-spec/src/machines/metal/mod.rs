@@ -5,7 +5,6 @@
 pub mod check;
 pub mod cmdline;
 
-use crate::node::NodeRevision;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -362,8 +361,6 @@ impl Ticket {
     /// The request header with which the node proves that it has its key. It is sent only over TLS, once for each spec
     /// that the node has, and contains the hexadecimal SHA-256 digest of [`Self::proof_input`].
     pub const PROOF_HEADER: &str = "stead-key-proof";
-    /// The first revision of `stead-node` that fetches overlays and sends [`Self::PROOF_HEADER`].
-    pub const PROOF_SINCE: NodeRevision = NodeRevision(10);
 
     /// Returns the secret text from which a proof is computed, or `None` if the spec has no key. The spec may be of any
     /// version.
