@@ -242,6 +242,11 @@ fn rootless_vms_are_copied_and_reset() {
         assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
         output.stdout
     };
+    // Root's own images are private.
+    let archive = w.state.join("t-vsnap.tar");
+    w.ok(&["image", "save", "t-vsnap", "-o", archive.to_str().unwrap()]);
+    fs::set_permissions(&archive, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
+    ok(&["image", "import", archive.to_str().unwrap()]);
     let append = |cluster, text: &str| {
         ok(&[
             "exec",

@@ -184,6 +184,7 @@ fn a_netbooted_machine_gets_the_time_and_powers_off() {
     let mut machine = lan.machine(&w, 1, &disk, &["-boot", "n", "-rtc", "base=2037-01-01"]);
     machine.expect_output("] running");
     let time = stead(&w, &lan, &["exec", "-T", "t-time", "one", "--", "date", "+%s"]);
+    assert_eq!(time.code, 0, "{time:?}");
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     assert!(now.abs_diff(time.stdout.trim().parse().unwrap()) < 600, "{time:?}");
     assert_eq!(json(&w, &lan, &["status", "--json"])["nodes"][0]["phase"], "running");
