@@ -6,9 +6,12 @@ use crate::{
 };
 use std::{fs, path::Path, time::Duration};
 use stead_core::{Architecture, Bytes, Digest};
+use stead_files::Durability;
 use stead_os::Program;
-use stead_spec::Artifact;
+use stead_spec::{Artifact, Manifest};
 
+/// The file in the store with the digest of the binary that was supplied last.
+const LAST_SUPPLIED: &str = "supplied";
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The files that a node boots in place of its image's.
@@ -48,6 +51,10 @@ impl Store {
             self.copy_in(stead_node, &self.scratch()?)?;
         }
         inputs.save();
+        if self.last_supplied().map_or(!is_in_image, |last| last != digest) {
+            let path = self.dir().join(LAST_SUPPLIED);
+            stead_files::write(&path, digest.as_str().as_bytes(), Durability::Durable).at("write", &path)?;
+        }
         if is_in_image {
             return Ok(None);
         }
@@ -58,11 +65,24 @@ impl Store {
         Ok(Some(Supplied { stead_node: Artifact { digest, size }, initrd }))
     }
 
+    /// Returns the stored files that would be supplied for an image. gc keeps them, because a node may be about to start.
+    pub(crate) fn supplied_for(&self, image: &Manifest) -> Vec<Digest> {
+        let boot = image.boot.as_ref().filter(|boot| !boot.keeps_stead_node);
+        let Some((boot, stead_node)) = boot.zip(self.last_supplied()) else { return Vec::new() };
+        let initrd = boot
+            .initrd
+            .as_ref()
+            .and_then(|base| self.cached::<Artifact>(&initrd_key(base.digest.hex(), &stead_node)));
+        initrd.map(|initrd| initrd.digest).into_iter().chain([stead_node]).collect()
+    }
+
+    fn last_supplied(&self) -> Option<Digest> {
+        fs::read_to_string(self.dir().join(LAST_SUPPLIED)).ok()?.parse().ok()
+    }
+
     /// Appends an archive with another `/init` to the initrd `base`. The kernel unpacks both, and the later file wins.
     fn initrd_with(&self, base: &Path, stead_node: &Digest) -> Result<Artifact> {
-        let mut key = Key::new("supplied initrd 1");
-        key.text(&base.file_name().unwrap_or_default().to_string_lossy()).text(stead_node.as_str());
-        let key = key.digest();
+        let key = initrd_key(&base.file_name().unwrap_or_default().to_string_lossy(), stead_node);
         if let Some(artifact) = self.cached(&key) {
             return Ok(artifact);
         }
@@ -74,6 +94,12 @@ impl Store {
         self.put_cached(&key, vec![artifact.digest.clone()], &artifact)?;
         Ok(artifact)
     }
+}
+
+fn initrd_key(base_hex: &str, stead_node: &Digest) -> Digest {
+    let mut key = Key::new("supplied initrd 1");
+    key.text(base_hex).text(stead_node.as_str());
+    key.digest()
 }
 
 fn check_version(stead_node: &Path) -> Result<()> {

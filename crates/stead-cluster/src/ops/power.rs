@@ -43,6 +43,9 @@ pub async fn switch(
     let cluster = Cluster::inspect(host, name)?;
     let layout = &cluster.layout;
     let nodes = select(&cluster, names, &power)?;
+    if matches!(power, Power::Reset | Power::Restart) {
+        check_node_binary(&cluster).await?;
+    }
     let locked = match power {
         Power::Kill => {
             let locked = cluster.try_lock()?;
@@ -77,6 +80,16 @@ pub async fn switch(
     let switched = reach(&locked, nodes, power, events).await;
     life_cycle::follow_boots(layout).await;
     switched
+}
+
+/// Fails if the nodes could not start again with the installed `stead-node`. Call this before stopping them for a restart.
+pub async fn check_node_binary(cluster: &Cluster) -> Result<(), ClusterError> {
+    let nodes = cluster.layout.existing_nodes()?;
+    let mut machines = nodes.iter().filter_map(|node| remote::machine(&cluster.layout, node).ok());
+    match machines.find(|machine| !machine.keeps_stead_node) {
+        Some(machine) => crate::apply::machines::supply_node(&cluster.host, &machine).await.map(drop),
+        None => Ok(()),
+    }
 }
 
 fn reboot_writes_state(layout: &Layout, node: &NodeName) -> bool {

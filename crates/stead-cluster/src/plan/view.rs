@@ -208,7 +208,7 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
             keys.retain(differs);
             reasons.extend(keys.iter().map(|k| match k.as_str() {
                 "layers" => "layers changed".to_owned(),
-                "stead_node" => "stead-node changed".to_owned(),
+                "stead_node" | "keeps_stead_node" => "stead-node changed".to_owned(),
                 k => format!("{k} changed"),
             }));
         }

@@ -38,6 +38,14 @@ const PT_INTERP: u64 = 3;
 const EM_X86_64: u64 = 62;
 const EM_AARCH64: u64 = 183;
 
+/// Returns whether a 64-bit little-endian ELF file ends before its table of sections, which linkers write last.
+pub(crate) fn is_truncated(bytes: &[u8]) -> bool {
+    let Some(header) = bytes.first_chunk::<64>() else { return true };
+    let number =
+        |at: usize, len: usize| header[at..at + len].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
+    number(0x28, 8).saturating_add(number(0x3a, 2) * number(0x3c, 2)) > bytes.len() as u64
+}
+
 /// Identifies a script or a 64-bit little-endian ELF file.
 pub fn identify(bytes: &[u8]) -> Executable {
     if let Some(rest) = bytes.strip_prefix(b"#!") {

@@ -338,6 +338,7 @@ impl Store {
         let mut keys = BTreeSet::new();
         for image in self.list()? {
             blobs.extend(artifacts(&image.manifest).into_iter().map(|(_, a)| a.digest.hex().to_owned()));
+            blobs.extend(self.supplied_for(&image.manifest).iter().map(|digest| digest.hex().to_owned()));
             let roots = self.dir.join("roots").join(image.name.as_str());
             keys.extend(read_small(&roots).unwrap_or_default().lines().map(str::to_owned));
             blobs.insert(image.digest.hex().to_owned());
@@ -348,6 +349,7 @@ impl Store {
             match self.manifest_of(digest) {
                 Ok(manifest) => {
                     blobs.extend(artifacts(&manifest).into_iter().map(|(_, a)| a.digest.hex().to_owned()));
+                    blobs.extend(self.supplied_for(&manifest).iter().map(|digest| digest.hex().to_owned()));
                 }
                 Err(error @ ImageError::Newer { .. }) => return Err(error),
                 // The digest refers to a layer or a kernel, not to a manifest.

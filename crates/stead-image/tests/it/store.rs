@@ -151,6 +151,23 @@ fn changed_overlay_rebuilds_only_its_layer() {
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
+fn gc_keeps_the_supplied_node_until_a_newer_one_is_installed() {
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
+    let in_image = store.blob(&fixture.build(&store).manifest.boot.unwrap().stead_node.digest);
+    let installed = Path::new(stead_testkit::binaries::stead_node());
+    let supplied =
+        store.blob(&store.supply_node(installed, &in_image, None).unwrap().unwrap().stead_node.digest);
+    store.gc(&Default::default()).unwrap();
+    assert!(supplied.exists());
+    assert_eq!(store.supply_node(&fixture.path("stead-node"), &in_image, None).unwrap(), None);
+    store.gc(&Default::default()).unwrap();
+    assert!(!supplied.exists());
+    let missing = store.supply_node(&fixture.path("none"), &in_image, None).unwrap_err();
+    assert!(missing.to_string().contains("install it beside stead"), "{missing}");
+}
+
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn layers_match_the_recipe() {
     let fixture = Fixture::new();
     let store = fixture.store("s");

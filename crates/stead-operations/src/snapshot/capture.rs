@@ -88,6 +88,9 @@ pub async fn capture(
     };
     let target = super::dir(host, name);
     let was_stopped = is_running && booted.is_none();
+    if was_stopped {
+        stead_cluster::power::check_node_binary(handle).await?;
+    }
     // The blocking tasks outlive a cancelled future, so they hold the lock too.
     let copy_disks = async {
         events.step("copy the disks");

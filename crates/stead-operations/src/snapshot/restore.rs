@@ -115,6 +115,7 @@ impl Restoration {
                     snapshot.cluster
                 ));
             }
+            stead_cluster::power::check_node_binary(handle).await?;
             deletions = down::deletions(handle).await;
             let (current, captured) = (layout.dir().join(contents::FILES), source.join(contents::FILES));
             kept_files = added_files::find(&current, &captured, &contents::referenced_files(&record)?)

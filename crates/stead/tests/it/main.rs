@@ -25,6 +25,7 @@ mod machine_inputs;
 mod machine_namespace;
 mod metal;
 mod mounts;
+mod node_binary;
 mod one;
 mod package;
 mod partitions;

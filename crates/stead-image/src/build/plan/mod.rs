@@ -622,5 +622,8 @@ pub(crate) fn check_stead_node(path: &Path, expected: Architecture, inputs: &mut
         let found = architecture.map_or("another architecture", Architecture::name);
         return Err(ImageError::NodeArchitecture { path: path.to_owned(), found, expected });
     }
+    if programs::elf::is_truncated(&bytes) {
+        return Err(ImageError::input(shown, "the file is truncated"));
+    }
     Ok(digest)
 }

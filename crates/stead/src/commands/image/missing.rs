@@ -93,7 +93,7 @@ pub fn sources(app: &App, name: &ImageName) -> Result<Sources> {
 }
 
 fn build_image(app: &App, store: &Store, name: &ImageName, sources: &Sources) -> Result<BuildOutcome> {
-    let mut request = BuildRequest::builtin(name.as_str(), app.host.exe.with_file_name("stead-node"));
+    let mut request = BuildRequest::builtin(name.as_str(), app.host.stead_node());
     request.stead = Some(app.host.exe.clone());
     let build = |request: &BuildRequest| build::with_bar(app, store, request);
     let Some(releases) = &sources.releases else { return Ok(build(&request)?) };

@@ -78,5 +78,7 @@ fn describe(manifest: &Manifest) -> String {
         .into_iter()
         .map(|(label, a)| vec![format!("  {label}"), output::size(a.size.0), a.digest.short().to_owned()])
         .collect();
-    output::table(&["  FILE", "SIZE", "DIGEST"], &rows)
+    let keeps_node = manifest.boot.as_ref().is_some_and(|boot| boot.keeps_stead_node);
+    let note = if keeps_node { "  nodes always boot with this image's stead-node\n" } else { "" };
+    output::table(&["  FILE", "SIZE", "DIGEST"], &rows) + note
 }

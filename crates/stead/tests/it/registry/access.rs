@@ -88,7 +88,10 @@ fn proxies_mirrors_and_insecure_registries_are_used() {
         decode_output(command.env("SSL_CERT_FILE", fixture.path("server.crt")).output().unwrap())
     };
     let refused = push_as("robot:wrong");
-    assert!(refused.stderr.contains("proxy authorization required") && !refused.stderr.contains("wrong"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("proxy authorization required") && !refused.stderr.contains("wrong"),
+        "{refused:?}"
+    );
     let pushed = push_as("robot:pass%3Aword");
     assert_eq!(pushed.code, 0, "{pushed:?}");
 
