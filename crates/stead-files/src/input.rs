@@ -76,14 +76,14 @@ fn too_large(limit: u64) -> io::Error {
 /// # Errors
 /// Fails with [`io::ErrorKind::InvalidData`] for any other encoding, and for a file with NUL characters.
 pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
     match text.find(|c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER)) {
         None => Ok(text.into_owned()),
         Some(at) => {
             let line = text[..at].split('\n').count();
             Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("the file is not UTF-8 text (line {line})"),
+                format!("the file is not {} text (line {line})", encoding.name()),
             ))
         }
     }

@@ -124,6 +124,8 @@ impl Proxies {
             let pair = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
             format!("Basic {}", STANDARD.encode(percent_decode_str(&pair).collect::<Vec<u8>>()))
         });
+        // Other parsers end the host at a backslash, as in the login `DOMAIN\user`.
+        let url = url.replace('\\', "%5C");
         Ok(Some(Proxy { url, server, authorization }))
     }
 }
@@ -185,6 +187,14 @@ impl Proxy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backslash_in_a_login_does_not_end_the_url() {
+        let proxies =
+            Proxies::from_variables(|name| (name == "HTTPS_PROXY").then(|| r"DOM\u:p@proxy:3128".into()));
+        let proxy = proxies.select(&Server::of("https://example.org").unwrap()).unwrap().unwrap();
+        assert_eq!(proxy.url, "http://DOM%5Cu:p@proxy:3128");
+    }
 
     fn server(url: &str) -> Server {
         Server::of(url).unwrap()

@@ -66,7 +66,6 @@ impl Registry {
     /// Starts to download a blob, from `offset` if the server supports ranges. Returns `None` if the blob is missing.
     pub fn blob(&mut self, digest: &Digest, offset: u64) -> Result<Option<Download>> {
         let mut request = Request::new(Method::GET, self.url(&format!("blobs/{digest}"))?);
-        request.headers.push((header::ACCEPT_ENCODING, "identity".to_owned()));
         if offset > 0 {
             request.headers.push((header::RANGE, format!("bytes={offset}-")));
         }

@@ -166,7 +166,8 @@ impl Client {
         // reqwest would send the login of a URL that a registry has named.
         let mut url = request.url.clone();
         let _ = (url.set_username(""), url.set_password(None));
-        let mut message = self.http.request(request.method.clone(), url);
+        let mut message =
+            self.http.request(request.method.clone(), url).header(header::ACCEPT_ENCODING, "identity");
         if let Some(value) = authorization {
             message = message.header(header::AUTHORIZATION, value);
         }
