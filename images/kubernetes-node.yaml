@@ -79,15 +79,28 @@ programs:
       variables:
         github.com/containerd/containerd/v2/version.Version: {version_of: github.com/containerd/containerd/v2}
     to: /usr/bin
-  # Only the CNI plugins that Stead's clusters use. Debian's package with all of them is 55 MB.
+  # The reference CNI plugins. Those in Debian 13 are too old for nftables.
   - go:
       dir: kubernetes
       packages:
+        - github.com/containernetworking/plugins/plugins/ipam/dhcp
         - github.com/containernetworking/plugins/plugins/ipam/host-local
+        - github.com/containernetworking/plugins/plugins/ipam/static
         - github.com/containernetworking/plugins/plugins/main/bridge
+        - github.com/containernetworking/plugins/plugins/main/dummy
+        - github.com/containernetworking/plugins/plugins/main/host-device
+        - github.com/containernetworking/plugins/plugins/main/ipvlan
         - github.com/containernetworking/plugins/plugins/main/loopback
+        - github.com/containernetworking/plugins/plugins/main/macvlan
         - github.com/containernetworking/plugins/plugins/main/ptp
+        - github.com/containernetworking/plugins/plugins/main/tap
+        - github.com/containernetworking/plugins/plugins/main/vlan
+        - github.com/containernetworking/plugins/plugins/meta/bandwidth
+        - github.com/containernetworking/plugins/plugins/meta/firewall
         - github.com/containernetworking/plugins/plugins/meta/portmap
+        - github.com/containernetworking/plugins/plugins/meta/sbr
+        - github.com/containernetworking/plugins/plugins/meta/tuning
+        - github.com/containernetworking/plugins/plugins/meta/vrf
       variables:
         github.com/containernetworking/plugins/pkg/utils/buildversion.BuildVersion:
           version_of: github.com/containernetworking/plugins

@@ -145,7 +145,7 @@ leftovers() { # compares with what was there before: a running cluster of the us
 images() { make --old-file=build images IMAGES="base incus-node lxd-node debian-12 incus7-node"; }
 # Compiles Kubernetes at a low priority beside everything else. Go's caches, in the user's home, outlive the clone.
 long_images() {
-  make --old-file=build images IMAGES="kubernetes-node pod" && build/stead image build examples/ha-registry/image.yaml
+  make --old-file=build images IMAGES="kubernetes-node pod lab" && build/stead image build examples/ha-registry/image.yaml
 }
 compile() { cargo test --locked --workspace --no-run --profile "$profile" --manifest-path "$1"; }
 export -f leftovers images long_images compile

@@ -78,7 +78,11 @@ func serve(arguments []string) error {
 
 func pages(name string) http.Handler {
 	mux := http.NewServeMux()
-	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, name) })
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		host, _, _ := net.SplitHostPort(r.RemoteAddr)
+		w.Header().Set("X-Client-Address", host)
+		fmt.Fprintln(w, name)
+	})
 	mux.HandleFunc("/client", func(w http.ResponseWriter, r *http.Request) {
 		host, _, _ := net.SplitHostPort(r.RemoteAddr)
 		fmt.Fprintln(w, host)
@@ -110,15 +114,21 @@ func answerStreams(listener net.Listener, name string) {
 }
 
 func answerPackets(packets net.PacketConn, name string) {
+	request := make([]byte, 64)
 	for {
-		// What it says does not matter, only whom it comes from.
-		_, from, err := packets.ReadFrom(make([]byte, 1))
+		length, from, err := packets.ReadFrom(request)
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err == nil {
-			_, _ = packets.WriteTo([]byte(name+"\n"), from)
+		if err != nil {
+			continue
 		}
+		answer := name
+		if strings.HasPrefix(string(request[:length]), "client?") {
+			host, _, _ := net.SplitHostPort(from.String())
+			answer += " " + host
+		}
+		_, _ = packets.WriteTo([]byte(answer+"\n"), from)
 	}
 }
 
