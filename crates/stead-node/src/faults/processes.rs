@@ -13,6 +13,8 @@ use stead_spec::faults::Process;
 
 /// The kubelet has a directory `NAMESPACE_NAME_UID` here for each pod.
 const POD_LOGS: &str = "/var/log/pods";
+/// containerd has a directory here for each pod's sandbox. The cgroup of its pause process has the same name.
+const SANDBOXES: &str = "/run/containerd/io.containerd.grpc.v1.cri/sandboxes";
 /// How often the processes are listed again at most, to catch those that were being forked.
 const MAX_ROUNDS: usize = 16;
 
@@ -31,6 +33,15 @@ pub(super) async fn exists(handle: &Handle, process: &Process) -> bool {
 /// Returns the processes of a pod. Blocks on I/O.
 pub(super) fn of_pod(name: &str) -> Vec<Pid> {
     cgroups_named(&pod_cgroup_names(name)).iter().flat_map(|dir| processes_below(dir)).collect()
+}
+
+/// Returns the processes of a pod without that of its sandbox. A crash never ends that one, so the pod keeps its address.
+fn of_containers(name: &str) -> Vec<Pid> {
+    let is_sandbox = |dir: &Path| dir.file_name().is_some_and(|id| Path::new(SANDBOXES).join(id).exists());
+    let cgroups = cgroups_named(&pod_cgroup_names(name)).into_iter().flat_map(|pod| subtree(&pod));
+    let sandboxes =
+        Vec::from_iter(cgroups.filter(|dir| is_sandbox(dir)).flat_map(|dir| processes_below(&dir)));
+    of_pod(name).into_iter().filter(|pid| !sandboxes.contains(pid)).collect()
 }
 
 /// Sends a signal to all processes of the target. Returns whether there were any.
@@ -67,6 +78,7 @@ fn find(handle: &Handle, process: &Process, signal: Signal) -> Vec<Pid> {
             main.map(|main| if signal == Signal::KILL { vec![main] } else { family_of(main) })
                 .unwrap_or_default()
         }
+        Process::Pod(name) if signal == Signal::KILL => of_containers(name),
         Process::Pod(name) => of_pod(name),
         Process::Instance(name) => {
             let name = name.replace('/', "_");

@@ -4,7 +4,8 @@
 //! ```text
 //! pod's sockets ── stead-pod ══ userspace netem ══ stead-net ── eth0 ── node
 //! ```
-//! nftables drops packets at `eth0`, and redirects the others through the two taps while there is an impairment. The
+//! nftables drops packets at `eth0`, and redirects the others through the two taps while there is an impairment. Each further
+//! interface of the pod gets the same rules, and taps of its own. The
 //! kernel's netem would need a module that many hosts lack.
 
 mod ruleset;
@@ -25,7 +26,7 @@ use stead_spec::{
 };
 use tokio::{sync::Mutex, time::sleep};
 
-/// How often to check whether a pod has a new network namespace, as it does after a kill.
+/// How often to check whether a pod has a new network namespace, as it does when it is recreated.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +35,7 @@ pub enum TrafficError {
     HostNetwork,
     #[error("cannot create taps in its network namespace")]
     Taps(#[source] io::Error),
-    #[error("cannot read its interface")]
+    #[error("cannot read its interfaces")]
     Interface(#[source] serde_json::Error),
     #[error(transparent)]
     Command(#[from] CommandError),

@@ -1,9 +1,6 @@
 //! Finds a pod's network namespace, and applies faults in it.
 
-use super::{
-    TrafficError,
-    ruleset::{self, INTERFACE, NETWORK_TAP, POD_TAP},
-};
+use super::{TrafficError, ruleset};
 use crate::faults::processes;
 use rustix::{
     process::Pid,
@@ -11,6 +8,7 @@ use rustix::{
 };
 use serde::Deserialize;
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io,
     net::IpAddr,
@@ -50,18 +48,37 @@ pub(super) struct Sandbox {
     inode: u64,
     /// A process of the pod in that namespace.
     pid: Pid,
-    netem: Option<UserspaceNetem>,
-    /// The longest time that a packet may spend in `netem`.
+    /// By the index of the pod's interface.
+    netems: BTreeMap<u32, UserspaceNetem>,
+    /// The longest time that a packet may spend in `netems`.
     transit: Duration,
-    /// When the last packet leaves `netem`, if it gets no new ones.
+    /// When the last packet leaves `netems`, if they get no new ones.
     drained: Option<Instant>,
 }
 
-/// An interface in the output of `ip -json address`.
-#[derive(Default, Deserialize)]
+/// An interface in the output of `ip -details -json address`.
+#[derive(Deserialize)]
 struct Interface {
+    ifindex: u32,
+    ifname: String,
+    link_type: String,
+    #[serde(default)]
     address: String,
+    /// Set if the interface's peer or parent is in another namespace.
+    link_netnsid: Option<i32>,
+    #[serde(default)]
+    linkinfo: serde_json::Value,
     addr_info: Vec<Address>,
+}
+
+impl Interface {
+    /// Returns whether frames leave the pod here. Those of a bridge or a tunnel inside the pod pass another interface too.
+    fn leaves_pod(&self) -> bool {
+        let is_hardware = self.link_type == "ether" && self.linkinfo.get("info_kind").is_none();
+        // A pod can name its own interfaces, and nftables has no escape for these characters.
+        let is_quotable = !self.ifname.contains(['"', '\\']);
+        is_quotable && (self.ifname == "eth0" || self.link_netnsid.is_some() || is_hardware)
+    }
 }
 
 #[derive(Deserialize)]
@@ -95,7 +112,7 @@ impl Sandbox {
     fn of_process(pid: Pid) -> Option<Self> {
         let namespace = File::open(namespace_path(pid)).ok()?;
         let inode = namespace.metadata().ok()?.ino();
-        Some(Self { namespace, inode, pid, netem: None, transit: Duration::ZERO, drained: None })
+        Some(Self { namespace, inode, pid, netems: BTreeMap::new(), transit: Duration::ZERO, drained: None })
     }
 
     pub(super) fn is_alive(&self) -> bool {
@@ -103,7 +120,7 @@ impl Sandbox {
     }
 
     pub(super) fn has_taps(&self) -> bool {
-        self.netem.is_some()
+        !self.netems.is_empty()
     }
 
     pub(super) fn has_drained(&self) -> bool {
@@ -120,7 +137,8 @@ impl Sandbox {
     }
 
     pub(super) async fn addresses(&self, handle: &Handle) -> Result<Vec<IpAddr>, TrafficError> {
-        Ok(self.interface(handle).await?.addr_info.iter().map(|address| address.local).collect())
+        let own = self.interfaces(handle).await?.into_iter().flat_map(|interface| interface.addr_info);
+        Ok(own.map(|address| address.local).collect())
     }
 
     /// Replaces the pod's faults.
@@ -130,10 +148,15 @@ impl Sandbox {
         effects: &[&TrafficEffect],
     ) -> Result<(), TrafficError> {
         let impairment = ruleset::impairment(effects);
-        match (impairment, &self.netem) {
-            (Some(faults), Some(netem)) => netem.change(faults),
-            (Some(faults), None) => self.netem = Some(self.start_netem(handle, faults).await?),
-            (None, _) => {}
+        let interfaces = self.interfaces(handle).await?;
+        for interface in &interfaces {
+            let Some(faults) = impairment else { break };
+            if let Some(netem) = self.netems.get(&interface.ifindex) {
+                netem.change(faults);
+            } else {
+                let netem = self.start_netem(handle, interface, faults).await?;
+                self.netems.insert(interface.ifindex, netem);
+            }
         }
         // The end of a delay must not lose the packets that are still waiting.
         if let Some(WireFaults { from, .. }) = impairment {
@@ -146,11 +169,17 @@ impl Sandbox {
         let keeps_taps = self.has_taps() && !self.has_drained();
         let kubernetes = handle.spec().engine.as_ref().and_then(|engine| engine.kubernetes.as_ref());
         let api_service = kubernetes.map(|spec| spec.api_service_addresses()).unwrap_or_default();
-        let script = ruleset::script(effects, &api_service, keeps_taps);
+        let interfaces =
+            Vec::from_iter(interfaces.iter().map(|Interface { ifname, ifindex, .. }| ruleset::Interface {
+                name: ifname,
+                index: *ifindex,
+                has_taps: keeps_taps && self.netems.contains_key(ifindex),
+            }));
+        let script = ruleset::script(effects, &api_service, &interfaces);
         run(&self.program("nft").arg(script), TIMEOUT, handle.reaper()).await?;
         // The taps go last, because the previous rules refer to them.
         if !keeps_taps {
-            self.netem = None;
+            self.netems.clear();
             self.drained = None;
         }
         Ok(())
@@ -162,24 +191,31 @@ impl Sandbox {
         Program::new("nsenter").package("util-linux").args([&namespace, "--", name])
     }
 
-    async fn interface(&self, handle: &Handle) -> Result<Interface, TrafficError> {
-        let show = self.program("ip").args(["-json", "address", "show", "dev", INTERFACE]);
+    async fn interfaces(&self, handle: &Handle) -> Result<Vec<Interface>, TrafficError> {
+        let show = self.program("ip").args(["-details", "-json", "address", "show"]);
         let text = output(&show, TIMEOUT, handle.reaper()).await?;
-        let [interface] = serde_json::from_str(&text).map_err(TrafficError::Interface)?;
-        Ok(interface)
+        let all: Vec<Interface> = serde_json::from_str(&text).map_err(TrafficError::Interface)?;
+        Ok(all.into_iter().filter(Interface::leaves_pod).collect())
     }
 
-    async fn start_netem(&self, handle: &Handle, faults: WireFaults) -> Result<UserspaceNetem, TrafficError> {
-        let mac = self.interface(handle).await?.address;
+    async fn start_netem(
+        &self,
+        handle: &Handle,
+        Interface { ifindex, address: mac, .. }: &Interface,
+        faults: WireFaults,
+    ) -> Result<UserspaceNetem, TrafficError> {
+        let index = *ifindex;
+        let [pod_tap, network_tap] = &ruleset::taps(index);
         // A namespace node has no modules, and uses its host's driver.
         let _ = run(&Program::new("modprobe").args(["--quiet", "tun"]), TIMEOUT, handle.reaper()).await;
         let namespace = self.namespace.try_clone().map_err(TrafficError::Taps)?;
-        let netem = blocking(move || create_taps(&namespace, faults)).await.map_err(TrafficError::Taps)?;
+        let netem =
+            blocking(move || create_taps(&namespace, index, faults)).await.map_err(TrafficError::Taps)?;
         let commands: [&[&str]; 3] = [
             // The pod accepts only the frames for the interface on which they arrive.
-            &["link", "set", POD_TAP, "address", &mac, "arp", "off", "up"],
-            &["address", "add", TAP_ADDRESS, "dev", POD_TAP, "scope", "host"],
-            &["link", "set", NETWORK_TAP, "arp", "off", "up"],
+            &["link", "set", pod_tap, "address", mac, "arp", "off", "up"],
+            &["address", "add", TAP_ADDRESS, "dev", pod_tap, "scope", "host"],
+            &["link", "set", network_tap, "arp", "off", "up"],
         ];
         for arguments in commands {
             run(&self.program("ip").args(arguments), TIMEOUT, handle.reaper()).await?;
@@ -189,7 +225,8 @@ impl Sandbox {
 }
 
 /// Blocks. The taps are deleted with the result.
-fn create_taps(namespace: &File, faults: WireFaults) -> io::Result<UserspaceNetem> {
+fn create_taps(namespace: &File, index: u32, faults: WireFaults) -> io::Result<UserspaceNetem> {
+    let [pod_tap, network_tap] = &ruleset::taps(index);
     let open = |name: &str| {
         let tap = tap::open_plain(name)?;
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), "2")?;
@@ -199,7 +236,7 @@ fn create_taps(namespace: &File, faults: WireFaults) -> io::Result<UserspaceNete
     };
     let inside = || {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-        UserspaceNetem::start(open(POD_TAP)?, open(NETWORK_TAP)?, faults)
+        UserspaceNetem::start(open(pod_tap)?, open(network_tap)?, faults)
     };
     // The thread cannot return to the node's namespace, so it must not be one of the runtime's.
     thread::scope(|scope| scope.spawn(inside).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))

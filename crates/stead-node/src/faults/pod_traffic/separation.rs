@@ -4,13 +4,13 @@
 //! the addresses sees both, after destination NAT and before source NAT. It can be any node of the cluster.
 
 use super::sandbox::TIMEOUT;
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, path::Path};
 use stead_init::{handle::Handle, sys::command::run};
 use stead_os::{CommandError, Program};
 use stead_spec::{
     NodeSpec,
     agent::{PodRule, TrafficEffect},
-    kubernetes::PodNetwork,
+    kubernetes::{PodNetwork, TUNNEL},
 };
 
 const TABLE: &str = "inet stead-separations";
@@ -58,14 +58,14 @@ impl Separations {
 }
 
 /// Returns the source addresses that this node may give its pods' packets to other nodes. The built-in pod network keeps
-/// the pod's address on the first network, but many plugins do not.
+/// the pod's address among the nodes of one network, but many plugins do not.
 pub(in crate::faults) fn masquerade_addresses(spec: &NodeSpec) -> Vec<IpAddr> {
     let Some(kubernetes) = spec.engine.as_ref().and_then(|engine| engine.kubernetes.as_ref()) else {
         return Vec::new();
     };
-    let is_unused = |address: &IpAddr| {
-        kubernetes.pod_network == PodNetwork::Bridge && kubernetes.addresses.contains(address)
-    };
+    let keeps_source =
+        kubernetes.pod_network == PodNetwork::Bridge && !Path::new("/sys/class/net").join(TUNNEL).exists();
+    let is_unused = |address: &IpAddr| keeps_source && kubernetes.addresses.contains(address);
     node_addresses(spec).into_iter().filter(|address| !is_unused(address)).collect()
 }
 
