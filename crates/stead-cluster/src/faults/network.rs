@@ -73,6 +73,40 @@ impl Builder<'_> {
         self.schedule.timeline.push(TimedFault { wire, faults, at_us, lasts_us, every_us });
     }
 
+    /// The routers that no group lists keep carrying the packets within each group. Their own addresses count as those of the
+    /// unlisted nodes.
+    fn partition(&mut self, groups: &[Vec<NodeName>], one_way: bool) -> Partition {
+        let topology = self.topology;
+        let listed = groups.concat();
+        let unlisted = topology.nodes.iter().filter(|node| !listed.contains(&node.name));
+        let cuts_one_node = listed.len() == 1 && groups.len() == 1;
+        let routers = unlisted.clone().filter(|node| node.forwards && !cuts_one_node);
+        let routers = Vec::from_iter(routers.map(|node| &node.name));
+        let mut groups = groups.to_vec();
+        if !routers.is_empty() && (!one_way || groups.len() == 1) {
+            groups.push(unlisted.map(|node| node.name.clone()).collect());
+        }
+        let group = |nodes: Vec<NodeName>| Group {
+            devices: nodes
+                .iter()
+                .filter(|node| !routers.contains(node))
+                .flat_map(|node| self.devices(node))
+                .collect(),
+            addresses: nodes
+                .iter()
+                .filter(|_| !routers.is_empty())
+                .flat_map(|n| addresses(topology, n))
+                .collect(),
+            nodes,
+        };
+        let groups = groups.into_iter().map(group).collect();
+        Partition {
+            groups,
+            one_way,
+            routers: routers.iter().flat_map(|router| self.devices(router)).collect(),
+        }
+    }
+
     /// Skips a fault whose node has not been started with its link.
     fn add(&mut self, entry: &Entry, now_us: u64) -> Option<()> {
         match &entry.fault {
@@ -97,11 +131,7 @@ impl Builder<'_> {
                 self.schedule.filters.push((filter, entry.timing));
             }
             Fault::Partition { groups, one_way } => {
-                let group = |nodes: &Vec<NodeName>| Group {
-                    devices: nodes.iter().flat_map(|node| self.devices(node)).collect(),
-                    nodes: nodes.clone(),
-                };
-                let partition = Partition { groups: groups.iter().map(group).collect(), one_way: *one_way };
+                let partition = self.partition(groups, *one_way);
                 let Timing { at_us, lasts_us, every_us } = entry.timing;
                 self.schedule.timed_partitions.push(TimedPartition { partition, at_us, lasts_us, every_us });
             }
@@ -128,8 +158,7 @@ impl Builder<'_> {
 }
 
 fn addresses(topology: &Topology, node: &NodeName) -> Vec<IpAddr> {
-    let nics = topology.node(node.as_str()).into_iter().flat_map(|node| &node.nics);
-    nics.flat_map(|nic| &nic.addresses).map(ipnet::IpNet::addr).collect()
+    topology.node(node.as_str()).into_iter().flat_map(|node| node.addresses()).collect()
 }
 
 /// Returns the neighbours that each node on a remote must not reach. Their frames do not pass through this host.

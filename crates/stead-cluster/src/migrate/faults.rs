@@ -20,7 +20,7 @@ fn import(schedule: Schedule) -> FaultList {
         let node = wire.name.split(':').next()?.parse().ok()?;
         Some(Fault::Link { node, network: wire.bridge.clone(), faults })
     };
-    let partition = |Partition { groups, one_way }: Partition| Fault::Partition {
+    let partition = |Partition { groups, one_way, .. }: Partition| Fault::Partition {
         groups: groups.into_iter().map(|group| group.nodes).collect(),
         one_way,
     };

@@ -17,6 +17,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     io::Write,
+    net::IpAddr,
     os::fd::{AsFd, BorrowedFd},
     path::Path,
     thread,
@@ -102,21 +103,61 @@ fn two_way(family: &Family, partition: &Partition) -> Vec<String> {
         let reachable: BTreeSet<&String> =
             groups.iter().flat_map(|at| &partition.groups[*at].devices).collect();
         let members = ports(devices);
-        let reachable = ports(reachable);
-        [(Side::In, Side::Out), (Side::Out, Side::In)]
-            .map(|(near, far)| format!("{} {}", family.is(near, &members), family.is_not(far, &reachable)))
+        // A node on its own has no use for the routers, so none of its packets can slip through them.
+        let is_alone = groups.iter().all(|at| partition.groups[*at].nodes.len() == 1);
+        let reachable = ports(reachable.into_iter().chain(partition.routers.iter().filter(|_| !is_alone)));
+        let own = BTreeSet::from_iter(groups.iter().flat_map(|at| &partition.groups[*at].addresses));
+        let all = partition.groups.iter().flat_map(|group| &group.addresses);
+        let others = Vec::from_iter(all.filter(|address| !own.contains(address)).copied());
+        let mut matches = Vec::new();
+        for (near, far) in [(Side::In, Side::Out), (Side::Out, Side::In)] {
+            let link = family.is(near, &members);
+            matches.push(format!("{link} {}", family.is_not(far, &reachable)));
+            matches.extend(
+                routed(family, partition, far, &others).into_iter().map(|rest| format!("{link} {rest}")),
+            );
+        }
+        matches
     };
     classes.into_iter().flat_map(matches).collect()
 }
 
-fn one_way(family: &Family, partition: &Partition) -> Option<String> {
-    let from = ports(&partition.groups.first().filter(|group| !group.devices.is_empty())?.devices);
-    let to = match partition.groups.get(1) {
-        Some(to) if to.devices.is_empty() => return None,
-        Some(to) => family.is(Side::Out, &ports(&to.devices)),
-        None => family.is_not(Side::Out, &from),
+/// Returns the matches of the packets that have a router's port on this `side`, and one of `addresses` beyond it. They leave
+/// out address resolution, which the other packets need.
+fn routed(family: &Family, partition: &Partition, side: Side, addresses: &[IpAddr]) -> Vec<String> {
+    let field = if side == Side::Out { "daddr" } else { "saddr" };
+    let router = family.is(side, &ports(&partition.routers));
+    let matches = |(ip, kind): (&str, &str)| {
+        let own = addresses.iter().filter(|address| address.is_ipv4() == (ip == "ip"));
+        let set = Vec::from_iter(own.map(IpAddr::to_string)).join(", ");
+        (!set.is_empty() && !partition.routers.is_empty())
+            .then(|| format!("{router} {ip} {field} {{ {set} }}{kind}"))
     };
-    Some(format!("{} {to}", family.is(Side::In, &from)))
+    let kinds = [
+        ("ip", ""),
+        ("ip6", " meta l4proto != ipv6-icmp"),
+        ("ip6", " icmpv6 type != { nd-neighbor-solicit, nd-neighbor-advert }"),
+    ];
+    kinds.into_iter().filter_map(matches).collect()
+}
+
+fn one_way(family: &Family, partition: &Partition) -> Vec<String> {
+    let Some(first) = partition.groups.first().filter(|group| !group.devices.is_empty()) else {
+        return Vec::new();
+    };
+    let from = family.is(Side::In, &ports(&first.devices));
+    let Some(second) = partition.groups.get(1) else {
+        return vec![format!("{from} {}", family.is_not(Side::Out, &ports(&first.devices)))];
+    };
+    let sent = routed(family, partition, Side::Out, &second.addresses);
+    let mut matches = Vec::from_iter(sent.iter().map(|rest| format!("{from} {rest}")));
+    if !second.devices.is_empty() {
+        let to = family.is(Side::Out, &ports(&second.devices));
+        matches.push(format!("{from} {to}"));
+        let received = routed(family, partition, Side::In, &first.addresses);
+        matches.extend(received.iter().map(|rest| format!("{to} {rest}")));
+    }
+    matches
 }
 
 /// Returns the matches of a filter for the frames that have the filter's link on this `side`.
@@ -128,7 +169,7 @@ fn filtered(family: &Family, filter: &Filter, side: Side) -> Vec<String> {
         peers = Vec::from_iter(
             (!peer.devices.is_empty()).then(|| format!(" {}", family.is(other, &ports(&peer.devices)))),
         );
-        let protocol = |ip: &std::net::IpAddr| if ip.is_ipv4() { "ip" } else { "ip6" };
+        let protocol = |ip: &IpAddr| if ip.is_ipv4() { "ip" } else { "ip6" };
         peers.extend(peer.addresses.iter().map(|ip| format!(" {} {address} {ip}", protocol(ip))));
     }
     let services = match filter.port {
@@ -173,7 +214,7 @@ impl Rules {
         let mut forward: Vec<String> =
             whole.into_iter().flat_map(|partition| two_way(family, partition)).map(drop).collect();
         forward.extend(PASS_ADDRESS_RESOLUTION.map(str::to_owned));
-        forward.extend(partial.into_iter().filter_map(|partition| one_way(family, partition)).map(drop));
+        forward.extend(partial.into_iter().flat_map(|partition| one_way(family, partition)).map(drop));
         let mut input = Vec::new();
         let mut output = Vec::new();
         for filter in &self.filters {

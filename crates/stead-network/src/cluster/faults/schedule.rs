@@ -38,6 +38,9 @@ pub struct Partition {
     /// Whether only the frames of the first group are dropped, and only those to the second group if there is one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_way: bool,
+    /// The [`Wire::device`] of each link of the routers that no group lists. They carry the packets within each group.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routers: Vec<String>,
 }
 
 /// One side of a [`Partition`].
@@ -47,6 +50,9 @@ pub struct Group {
     pub nodes: Vec<NodeName>,
     /// The [`Wire::device`] of each link of these nodes.
     pub devices: Vec<String>,
+    /// The addresses of these nodes, by which their packets are recognised behind [`Partition::routers`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A partition that is scheduled on the timeline. The times are those of a [`TimedFault`].
