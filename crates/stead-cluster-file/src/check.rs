@@ -50,8 +50,16 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     check_vlans_and_bonds(spec)?;
     check_addresses(spec)?;
     let topology = Topology::from_spec(spec)?;
+    spec.check_networks_of(spec.engine_kind())?;
     check_faults(spec, &topology)?;
     check_publish(&spec.publish)?;
+    if let Some(at) = spec.publish.iter().position(|port| port.udp).filter(|_| spec.machine.remote.is_some())
+    {
+        return Err(KeyError::new(
+            format!("publish[{at}]"),
+            "a cluster on a remote cannot publish UDP ports",
+        ));
+    }
     check_host_routes(spec)?;
     check_names(spec)?;
     if let Some(Engine::Full(options)) = &spec.engine {
@@ -71,7 +79,12 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
             return Err(KeyError::new("kubernetes", reason));
         }
         (section, kind) if section.is_some() || kind.is_some_and(EngineKind::has_control_planes) => {
-            drop(spec.kubernetes_nodes()?);
+            // Only `stead up` knows whether the cluster exists, and so which networks it uses. It repeats this check.
+            let mut new = spec.clone();
+            let is_chosen = new.set_default_networks(None).is_ok();
+            if let Err(error) = spec.kubernetes_nodes() {
+                drop(if is_chosen { new.kubernetes_nodes()? } else { return Err(error) });
+            }
         }
         // The file names no engine, but the image may still provide Kubernetes. `stead up` repeats this check once the
         // image is known.
@@ -489,6 +502,12 @@ fn check_publish(all: &[Publish]) -> Result<(), KeyError> {
         if ip.is_multicast() || matches!(ip, IpAddr::V4(ip) if ip.is_broadcast()) {
             return fail(format!("cannot listen on the multicast or broadcast address {ip}"));
         }
+        if one.udp && one.is_any() {
+            return fail(
+                "a UDP port needs a node's name, because no connection shows which node is reachable"
+                    .to_owned(),
+            );
+        }
         if let Some(other) = conflicting_publish(&all[..i], one) {
             return fail(format!("the port is already published by {other}"));
         }
@@ -503,7 +522,10 @@ pub(super) fn conflicting_publish<'a>(all: &'a [Publish], one: &Publish) -> Opti
         let same_address = other.listen.ip() == ip
             || other.listen.ip().is_unspecified() && (other.listen.is_ipv6() || ip.is_ipv4())
             || ip.is_unspecified() && (ip.is_ipv6() || other.listen.is_ipv4());
-        one.listen.port() != 0 && other.listen.port() == one.listen.port() && same_address
+        one.udp == other.udp
+            && one.listen.port() != 0
+            && other.listen.port() == one.listen.port()
+            && same_address
     })
 }
 

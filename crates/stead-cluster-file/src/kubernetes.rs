@@ -5,13 +5,14 @@
 
 mod components;
 pub mod registries;
+mod service_addresses;
 
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
     check::{conflicting_publish, overlap, prefixes_of, unusable},
 };
 use components::check_components;
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
@@ -24,8 +25,9 @@ use stead_core::{KeyError, names::NodeName};
 use stead_spec::{
     container_runtime::Runtime,
     kubernetes::{
-        API_PORT, Bootstrap, Component, ComponentOptions, KubernetesSpec, NodeResources, PodNetwork,
-        ProxyMode, REGISTRY_PORT, Registry, Taint, TaintEffect, is_label_value, is_qualified_name,
+        API_PORT, Bootstrap, Component, ComponentOptions, DEFAULT_DOMAIN, KubernetesSpec, NodeResources,
+        PodNetwork, ProxyMode, REGISTRY_PORT, Registry, Taint, TaintEffect, is_label_value,
+        is_qualified_name,
     },
     oci::{self, ImageSource},
     recipe::Scalar,
@@ -77,8 +79,8 @@ pub struct Kubernetes {
     /// to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_planes: Option<u32>,
-    /// The IP families for pods and Services, with the primary family first. Defaults to the families of the first
-    /// network.
+    /// The IP families for pods and Services, with the primary family first. Defaults to the families that
+    /// all of the engine's networks have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ip_families: Vec<IpFamily>,
     /// The pod CIDRs, one per IP family. Each node is allocated a /24 (IPv4) or /64 (IPv6).
@@ -89,11 +91,14 @@ pub struct Kubernetes {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<String>")]
     pub service_cidrs: Vec<IpNet>,
-    /// Address ranges within the first network for Services of type LoadBalancer. Defaults to an unused part of that
-    /// network. Use an empty list to disable load balancers.
+    /// Address ranges for Services of type LoadBalancer. Each lies in a network that at least one Kubernetes node is on.
+    /// Defaults to an unused part of the network on which the first node runs Kubernetes. Use an empty list to disable load balancers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Vec<String>>")]
     pub load_balancer_cidrs: Option<Vec<IpNet>>,
+    /// The DNS domain of Services. Defaults to `cluster.local`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
     /// Whether to add routes to this host, so that its programs can reach the load balancer addresses. `stead down`
     /// removes them. Requires root. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -101,7 +106,7 @@ pub struct Kubernetes {
     /// Additional DNS names and IP addresses to include in the API server's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
-    /// An unused address in the first network at which the API is served. One healthy control plane holds it, and
+    /// An unused address at which the API is served, in a network that all control planes are on. One healthy control plane holds it, and
     /// another one takes it over if that control plane fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_address: Option<IpAddr>,
@@ -291,10 +296,7 @@ impl ClusterSpec {
     pub fn kubernetes_nodes(&self) -> Result<Vec<KubernetesSpec>, KeyError> {
         let absent = Kubernetes::default();
         let options = self.kubernetes.as_ref().unwrap_or(&absent);
-        let nodes: Vec<ResolvedNode> = self.resolve().into_iter().filter(|node| node.is_member).collect();
-        let Some(lan) = self.engine_network() else {
-            return fail("networks", "Kubernetes requires at least one network".to_owned());
-        };
+        let nodes = self.members();
         if let Some(version) = &options.version {
             version.check_release().or_else(|reason| fail("version", reason.to_string()))?;
         }
@@ -302,7 +304,9 @@ impl ClusterSpec {
             return fail("from", "the path is empty".to_owned());
         }
         check_control_planes(options, nodes.len())?;
-        let families = families(options, lan)?;
+        let is_used = |network: &&Network| nodes.iter().any(|node| node.nic_on(&network.name).is_some());
+        let families = families(options, &Vec::from_iter(self.engine_networks().filter(is_used)))?;
+        check_domain(self, options)?;
         components::check_node_masks(options, &families)?;
         let ranges = Ranges::resolve(self, options, &families, &nodes)?;
         check_components(options)?;
@@ -354,6 +358,7 @@ impl ClusterSpec {
                 pod_cidrs: ranges.pods.clone(),
                 service_cidrs: ranges.services.clone(),
                 load_balancer_cidrs: ranges.load_balancers.clone(),
+                domain: options.domain.clone().filter(|domain| domain != DEFAULT_DOMAIN),
                 api_names: if control_plane { api_names.clone() } else { Vec::new() },
                 api_address: options.api_address,
                 pod_network: options.cni.pod_network(),
@@ -386,7 +391,7 @@ impl ClusterSpec {
     pub fn publish_registry(&self) -> Option<Publish> {
         let port = self.kubernetes.as_ref()?.registry?;
         let listen = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
-        Some(Publish { listen, node: self.node_names().into_iter().next()?, port: REGISTRY_PORT })
+        Some(Publish { listen, node: self.node_names().into_iter().next()?, port: REGISTRY_PORT, udp: false })
     }
 
     /// Returns the additional names for the API certificate: `api_names`, and the host addresses on which the API is
@@ -410,7 +415,7 @@ impl ClusterSpec {
                 );
             }
         }
-        let api = self.publish.iter().filter(|p| p.port == API_PORT).map(|p| p.listen.ip());
+        let api = self.publish.iter().filter(|p| p.port == API_PORT && !p.udp).map(|p| p.listen.ip());
         let published = api.filter(|ip| !ip.is_unspecified() && !ip.is_loopback()).map(|ip| ip.to_string());
         let floating = options.api_address.map(|address| address.to_string());
         let all: BTreeSet<String> =
@@ -452,12 +457,26 @@ fn check_network_policy(options: &Kubernetes) -> Result<(), KeyError> {
     Ok(())
 }
 
-fn families(options: &Kubernetes, lan: &Network) -> Result<Vec<IpFamily>, KeyError> {
-    let has: Vec<IpFamily> = prefixes_of(lan).map(|(_, prefix)| IpFamily::of_range(&prefix)).collect();
+fn check_domain(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), KeyError> {
+    let Some(domain) = &options.domain else { return Ok(()) };
+    if !is_qualified_name(&format!("{domain}/x")) || domain.split('.').any(|label| label.len() > 63) {
+        return fail("domain", format!("{domain:?} is not a DNS name in lower case, such as east.local"));
+    }
+    if format!(".{}.internal", spec.name).ends_with(&format!(".{domain}")) {
+        return fail("domain", format!("{domain} would hide the names of the nodes from pods"));
+    }
+    Ok(())
+}
+
+fn families(options: &Kubernetes, networks: &[&Network]) -> Result<Vec<IpFamily>, KeyError> {
+    let lacking = |family: IpFamily| {
+        networks.iter().find(|network| prefixes_of(network).all(|(_, p)| IpFamily::of_range(&p) != family))
+    };
+    let has = Vec::from_iter([IpFamily::Ipv4, IpFamily::Ipv6].into_iter().filter(|f| lacking(*f).is_none()));
     for (at, family) in options.ip_families.iter().enumerate() {
         let key = format!("ip_families[{at}]");
-        if !has.contains(family) {
-            return fail(&key, format!("the first network ({}) has no {family} prefix", lan.name));
+        if let Some(network) = lacking(*family) {
+            return fail(&key, format!("network {} has no {family} prefix", network.name));
         }
         if options.ip_families[..at].contains(family) {
             return fail(&key, format!("{family} is listed twice"));
@@ -502,7 +521,7 @@ impl Ranges {
         };
         check_pod_capacity(options, &pods, nodes.len())?;
         check_service_capacity(options, &services)?;
-        let load_balancers = load_balancers(spec, options, families, nodes)?;
+        let load_balancers = service_addresses::load_balancers(spec, options, families, nodes)?;
         Ok(Self { pods, services, load_balancers })
     }
 }
@@ -632,100 +651,6 @@ fn check_service_capacity(options: &Kubernetes, services: &[IpNet]) -> Result<()
     Ok(())
 }
 
-/// Checks that the API address is in the first network, and is not in `used`.
-fn check_api_address(address: IpAddr, lan: &Network, used: &[(IpAddr, String)]) -> Result<(), KeyError> {
-    let reject = |reason: &str| fail("api_address", format!("{address} is {reason}"));
-    if !prefixes_of(lan).any(|(_, prefix)| prefix.contains(&address)) {
-        return reject(&format!("outside the first network ({})", lan.name));
-    }
-    match used.iter().find(|(other, _)| *other == address) {
-        Some((_, owner)) => reject(owner),
-        None if lan.gateways().contains(&address) => reject("the gateway"),
-        None if lan.dns_servers().contains(&address) => reject("a name server"),
-        None => Ok(()),
-    }
-}
-
-/// Returns the LoadBalancer ranges. They lie within the first network and exclude the host, node, network and broadcast
-/// addresses.
-fn load_balancers(
-    spec: &ClusterSpec,
-    options: &Kubernetes,
-    families: &[IpFamily],
-    nodes: &[ResolvedNode],
-) -> Result<Vec<IpNet>, KeyError> {
-    let Some(lan) = spec.engine_network() else { return Ok(Vec::new()) };
-    let prefixes: Vec<IpNet> = prefixes_of(lan).map(|(_, prefix)| prefix).collect();
-    let host = lan.host_addresses().into_iter().map(|a| (a.addr(), "the host's address".to_owned()));
-    let of_nodes = nodes.iter().filter_map(|n| Some((&n.name, spec.engine_nic(n)?)));
-    let of_nodes = of_nodes.flat_map(|(name, nic)| {
-        nic.addresses.iter().map(move |a| (a.addr(), format!("the address of {name}")))
-    });
-    let special = prefixes.iter().flat_map(|prefix| {
-        let broadcast =
-            prefix.addr().is_ipv4().then(|| (prefix.broadcast(), "the broadcast address".to_owned()));
-        [(prefix.network(), "the network address".to_owned())].into_iter().chain(broadcast)
-    });
-    let mut used: Vec<(IpAddr, String)> = host.chain(of_nodes).chain(special).collect();
-    if let Some(address) = options.api_address {
-        check_api_address(address, lan, &used)?;
-        used.push((address, "the API address".to_owned()));
-    }
-    let clash = |range: &IpNet| used.iter().find(|(address, _)| range.contains(address));
-    let Some(given) = &options.load_balancer_cidrs else {
-        let of = |family: &IpFamily| {
-            let prefix = prefixes.iter().find(|p| IpFamily::of_range(p) == *family)?;
-            candidates(*prefix).into_iter().find(|range| clash(range).is_none())
-        };
-        return Ok(families.iter().filter_map(of).collect());
-    };
-    let mut ranges: Vec<IpNet> = Vec::new();
-    for (at, range) in given.iter().map(IpNet::trunc).enumerate() {
-        let reject =
-            |reason: String| fail(&format!("load_balancer_cidrs[{at}]"), format!("{range} {reason}"));
-        if !families.contains(&IpFamily::of_range(&range)) {
-            return reject(format!(
-                "is {}, which is not one of the cluster's IP families",
-                IpFamily::of_range(&range)
-            ));
-        }
-        if !prefixes.iter().any(|p| p.contains(&range)) {
-            let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
-            return reject(format!("is outside the first network ({})", all.join(" or ")));
-        }
-        if let Some((address, owner)) = clash(&range) {
-            return reject(format!("contains {address}, {owner}"));
-        }
-        if let Some(other) = ranges.iter().find(|r| overlap(r, &range)) {
-            return reject(format!("overlaps with {other}"));
-        }
-        ranges.push(range);
-    }
-    Ok(ranges)
-}
-
-/// Returns subnets of a network that are usually unused, in order of preference.
-///
-/// For IPv4, each candidate is the second-to-last subnet of its size. The first candidate is an eighth of the network,
-/// but at most a /24, and the later ones are smaller. This leaves the lower half of the network and the last subnet for
-/// nodes and DHCP leases. For IPv6, the candidates lie above the addresses of nodes and leases.
-fn candidates(prefix: IpNet) -> Vec<IpNet> {
-    match prefix {
-        IpNet::V4(net) => {
-            let largest = (net.prefix_len() + 3).clamp(24, 30);
-            let at = |length: u8| {
-                let before_end = u32::from(net.broadcast()).checked_sub((2u32 << (32 - length)) - 1)?;
-                Some(IpNet::V4(Ipv4Net::new(before_end.into(), length).ok()?))
-            };
-            (largest..=30).filter_map(at).collect()
-        }
-        IpNet::V6(net) => {
-            let at = |part: u128| Ipv6Net::new((u128::from(net.network()) | part << 16).into(), 112).ok();
-            (2..10).filter_map(at).map(IpNet::V6).collect()
-        }
-    }
-}
-
 fn check_labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), KeyError> {
     let check = |path: &str, labels: &BTreeMap<String, Scalar>| {
         for (key, value) in labels {
@@ -763,6 +688,7 @@ fn check_labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), KeyError
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ipnet::Ipv4Net;
     use proptest::prelude::*;
 
     fn read(yaml: &str) -> Result<ClusterSpec, String> {
@@ -804,6 +730,12 @@ mod tests {
         );
         assert_eq!(texts(&all[0].pod_cidrs), ["192.168.0.0/16"]);
         assert_eq!(texts(&all[0].load_balancer_cidrs), ["10.255.254.0/24"]);
+        let all = nodes("nodes: 2\nnaming: xcluster\n");
+        assert_eq!(texts(&all[0].load_balancer_cidrs), ["192.168.0.192/27", "fd00::c0a8:c0/123"]);
+        for testers in [0, 1, 30] {
+            let all = nodes(&format!("nodes: {{node: 2, router: 1, tester: {testers}}}\n"));
+            assert_eq!(texts(&all[0].load_balancer_cidrs)[0], "10.88.0.160/27");
+        }
         let all = nodes("nodes: 3\nnetworks: [{name: lan, ipv4: 10.0.0.0/28}]\n");
         assert_eq!(texts(&all[0].load_balancer_cidrs), ["10.0.0.8/30"]);
         let all = nodes("nodes: 2\nnetworks: [{name: lan, ipv6: 'fd00:10:244::/64'}]\n");
@@ -856,7 +788,7 @@ mod tests {
                 "nodes: 1\nnetworks: [{name: a, ipv4: 10.0.0.0/24}]\nkubernetes:\n  ip_families: [ipv6]\n"
                     .to_owned(),
                 7,
-                "the first network (a) has no ipv6",
+                "network a has no ipv6",
             ),
             (section("pod_cidrs: [10.244.0.0/16]"), 6, "the ipv6 range is missing"),
             (
@@ -903,7 +835,7 @@ mod tests {
             (
                 section("load_balancer_cidrs: [10.89.0.0/24]"),
                 6,
-                "is outside the first network (10.88.0.0/24 or fd88::/64)",
+                "is outside the cluster's networks (10.88.0.0/24, fd88::/64)",
             ),
             (section("load_balancer_cidrs: [10.88.0.0/28]"), 6, "contains 10.88.0.1, the host's address"),
             (section("load_balancer_cidrs: [10.88.0.4/30]"), 6, "contains 10.88.0.4, the address of node3"),
@@ -917,7 +849,21 @@ mod tests {
                 6,
                 "overlaps with 10.88.0.64/28",
             ),
-            (section("api_address: 192.0.2.9"), 6, "is outside the first network"),
+            (section("api_address: 192.0.2.9"), 6, "is outside the cluster's networks"),
+            (section("domain: East.local"), 6, "is not a DNS name in lower case"),
+            (section("domain: internal"), 6, "would hide the names of the nodes"),
+            (
+                "nodes: {node: 1, router: 1}\nkubernetes:\n  load_balancer_cidrs: [10.88.0.192/27]\n".to_owned(),
+                6,
+                "contains 10.88.0.201, the address of router1",
+            ),
+            (
+                "nodes: {node: 1, tester: 1}\nnetworks: [{name: lan, ipv4: 10.0.0.0/24}, \
+                 {name: out, ipv4: 10.0.1.0/24, nodes: [tester]}]\nkubernetes:\n  load_balancer_cidrs: [10.0.1.64/28]\n"
+                    .to_owned(),
+                7,
+                "is in network out, which no Kubernetes node is on",
+            ),
             (section("api_names: ['a b']"), 6, "not a valid DNS name or IP address"),
             (section("bootstrap: direkt"), 6, "did you mean \"direct\"?"),
             (section("cni: calico"), 6, "calico"),
@@ -990,16 +936,17 @@ mod tests {
     proptest! {
         /// The default ranges never overlap anything, for any network and node count.
         #[test]
-        fn default_ranges_never_overlap(address: u32, length in 8u8..=24, nodes in 1u32..=200) {
+        fn default_ranges_never_overlap(address: u32, length in 8u8..=24, nodes in 1u32..=200, routers in 0u32..=20, testers in 0u32..=34) {
             let lan = Ipv4Net::new(address.into(), length).unwrap().trunc();
-            let yaml = format!("name: demo\nimage: x\nnodes: {nodes}\nnetworks: [{{name: lan, ipv4: {lan}}}]\n");
+            let yaml = format!("name: demo\nimage: x\nnodes: {{node: {nodes}, router: {routers}, tester: {testers}}}\nnetworks: [{{name: lan, ipv4: {lan}}}]\n");
             let Ok(spec) = ClusterSpec::from_yaml("c", &yaml) else { return Ok(()) };
             let all = spec.kubernetes_nodes().unwrap();
             let (pods, services) = (all[0].pod_cidrs[0], all[0].service_cidrs[0]);
             prop_assert!(!overlap(&pods, &services) && !overlap(&pods, &lan.into()) && !overlap(&services, &lan.into()));
+            prop_assume!(nodes <= 150 || !all[0].load_balancer_cidrs.is_empty());
             let pool = all[0].load_balancer_cidrs[0];
             prop_assert!(IpNet::V4(lan).contains(&pool));
-            prop_assert!(!all.iter().any(|n| pool.contains(&n.addresses[0])));
+            prop_assert!(!spec.resolve().iter().any(|n| pool.contains(&n.nics[0].addresses[0].addr())));
             prop_assert!(!pool.contains(&IpAddr::from(lan.broadcast())));
         }
     }

@@ -3,6 +3,7 @@
 
 mod check;
 mod containers;
+mod engine_networks;
 pub mod fault_rule;
 mod gateways;
 mod home;
@@ -84,7 +85,7 @@ pub struct ClusterSpec {
     #[serde(default)]
     pub machine: MachineDefaults,
     /// The cluster's networks. Defaults to one private network named `lan`, or to `net0`, `net1` and `net2`
-    /// with `naming: xcluster`. The agents, the engine and instances use the first network.
+    /// with `naming: xcluster`. The agents use the first network.
     #[serde(default)]
     pub networks: Vec<Network>,
     /// Point-to-point links between pairs of nodes.
@@ -122,7 +123,7 @@ pub struct ClusterSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_authorized_keys: Vec<String>,
     /// Node ports to forward from this host, such as `127.0.0.1:8443:node1:8443`. Use `any` as the node name to forward
-    /// to any reachable node.
+    /// to any reachable node. Append `/udp` for a UDP port.
     #[serde(default)]
     pub publish: Vec<Publish>,
     /// The HTTP proxy for the nodes' services and container runtime: a mapping, `environment` or `none`. By default, a
@@ -306,6 +307,11 @@ pub struct Network {
     /// The nodes and roles attached to this network. Defaults to all nodes.
     #[serde(default)]
     pub nodes: Option<Vec<NodeName>>,
+    /// Whether the engine's members have their addresses on this network. Each member must be on exactly one such network.
+    /// By default, Kubernetes uses the networks that its nodes share with routers. Without such networks, and for Incus and
+    /// LXD, the default is the first network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub engine: bool,
     /// The host part of this host's address on the network. Defaults to 1, or to 250 with `naming: xcluster`.
     /// If set to 0, the host has no address and serves neither DNS nor DHCP on this network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -365,14 +371,17 @@ impl ClusterSpec {
         limits::check_lists(&spec)
             .map_err(|KeyError { key, reason }| SpecError::for_key(file, yaml, &key, reason))?;
         let links = spec.links.len();
-        lab::normalize(&mut spec).and_then(|()| spec.check()).map_err(|KeyError { key, reason }| {
-            // Links were appended to `networks`, so map errors in those networks back to `links`.
-            let first = spec.networks.len().saturating_sub(links);
-            let of_link = (0..links).find_map(|at| {
-                Some(format!("links[{at}]{}", key.strip_prefix(&format!("networks[{}]", first + at))?))
-            });
-            SpecError::for_key(file, yaml, &of_link.unwrap_or(key), reason)
-        })?;
+        lab::normalize(&mut spec)
+            .and_then(|()| spec.check())
+            .and_then(|()| spec.check_load_balancer_ranges())
+            .map_err(|KeyError { key, reason }| {
+                // Links were appended to `networks`, so map errors in those networks back to `links`.
+                let first = spec.networks.len().saturating_sub(links);
+                let of_link = (0..links).find_map(|at| {
+                    Some(format!("links[{at}]{}", key.strip_prefix(&format!("networks[{}]", first + at))?))
+                });
+                SpecError::for_key(file, yaml, &of_link.unwrap_or(key), reason)
+            })?;
         Ok(spec)
     }
 

@@ -233,17 +233,6 @@ impl ClusterSpec {
         entries.into_iter().enumerate().map(resolved).collect()
     }
 
-    /// Returns the network on which the engine's members reach each other.
-    pub fn engine_network(&self) -> Option<&Network> {
-        self.networks.first()
-    }
-
-    /// Returns a node's interface on the [engine's network](Self::engine_network).
-    pub fn engine_nic<'a>(&self, node: &'a ResolvedNode) -> Option<&'a ResolvedNic> {
-        let network = self.engine_network()?;
-        node.nics.iter().find(|nic| nic.network == network.name)
-    }
-
     /// Returns the `machine` keys that the file sets for a node, directly or through the cluster or its role.
     pub fn machine_of(&self, node: &ResolvedNode) -> MachineDefaults {
         self.merged_machine(&node.role, self.entry(&node.name))
@@ -347,6 +336,10 @@ impl ResolvedNode {
     pub fn has_kernel(&self, auto: Backend) -> bool {
         self.backend.or(auto).has_kernel()
     }
+
+    pub fn nic_on(&self, network: &str) -> Option<&ResolvedNic> {
+        self.nics.iter().find(|nic| nic.network == network)
+    }
 }
 
 /// Returns the default role.
@@ -365,6 +358,7 @@ impl Network {
             nat: false,
             dhcp: true,
             nodes: None,
+            engine: false,
             host: None,
             gateway: None,
             nameservers: None,

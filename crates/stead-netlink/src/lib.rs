@@ -12,7 +12,7 @@ mod virtual_link;
 pub use address::Address;
 pub use link::Link;
 pub use route::KernelRoute;
-pub use virtual_link::{Drivers, VethPeer};
+pub use virtual_link::{Drivers, Tunnel, VethPeer};
 
 use rustix::io::Errno;
 use std::{error::Error, io};

@@ -77,6 +77,13 @@ impl Netlink {
         Ok(())
     }
 
+    /// Makes a tunnel send the frames for `mac` to `peer`.
+    pub async fn add_tunnel_peer(&self, index: u32, mac: MacAddress, peer: IpAddr) -> Result<()> {
+        let mut entry = self.0.neighbours().add_bridge(index, &mac.0).destination(peer).replace();
+        entry.message_mut().header.flags = NeighbourFlags::Own;
+        entry.execute().await.map_err(failed("connect", peer))
+    }
+
     /// Sets the peers of a VXLAN device. Broadcast and unknown unicast frames are sent to every peer.
     pub async fn connect_vxlan(&self, name: &str, mut peers: BTreeSet<IpAddr>) -> Result<()> {
         let index = self.index(name).await?;

@@ -9,7 +9,10 @@ use rtnetlink::{
     },
 };
 use rustix::io::Errno;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::{
+    net::IpAddr,
+    os::fd::{AsRawFd, BorrowedFd},
+};
 use stead_core::MacAddress;
 use stead_spec::node::{Bond, BondMode, Vlan};
 
@@ -26,6 +29,16 @@ pub struct VethPeer<'a> {
     pub netns: BorrowedFd<'a>,
     /// The MAC address. If `None`, the kernel picks one.
     pub mac: Option<MacAddress>,
+}
+
+/// A VXLAN device that is routed through, and learns no peers by itself.
+#[derive(Debug, Clone, Copy)]
+pub struct Tunnel {
+    /// The source address of the outer packets.
+    pub local: IpAddr,
+    pub port: u16,
+    pub mac: MacAddress,
+    pub mtu: u32,
 }
 
 /// The optional interface types that the host's kernel supports.
@@ -91,6 +104,17 @@ impl Netlink {
             .up()
             .build();
         self.0.link().add(link).execute().await.map_err(failed("create VXLAN device", name))
+    }
+
+    /// Creates a tunnel without [peers](Self::add_tunnel_peer), replacing any existing device of that name.
+    pub async fn add_tunnel(&self, name: &str, Tunnel { local, port, mac, mtu }: Tunnel) -> Result<()> {
+        self.delete(name).await?;
+        let link = LinkVxlan::new(name, 1).port(port).learning(false).address(mac.0.to_vec()).mtu(mtu).up();
+        let link = match local {
+            IpAddr::V4(local) => link.local(local),
+            IpAddr::V6(local) => link.local6(local),
+        };
+        self.0.link().add(link.build()).execute().await.map_err(failed("create VXLAN device", name))
     }
 
     /// Replaces any link of that name: loading the bonding module creates a default bond, which may have it.

@@ -33,7 +33,7 @@ pub use cluster::{ApiProbe, CacheHandler, Extensions, HostService, ServiceTarget
 pub use cluster::{
     BridgeSpec, Drift, HostEntry, HostNetworkSpec, Inspection, NatError, NetworkError, NetworkState,
     PublishTarget, SUPERVISOR_VERSION, capture, dns_alias, domain, down, faults, forward, host_routes,
-    inspect, observe, pcapng, refuse_newer, run, up,
+    inspect, observe, pcapng, refuse_newer, run, tracer, up,
 };
 pub use netlink::drivers;
 pub use stead_os::tap;

@@ -1,7 +1,10 @@
 //! The command line of `stead-node`. The binary target belongs to the `stead` package, so that `cargo install` installs
 //! both programs.
 
-use crate::{run, subcommands::program};
+use crate::{
+    run,
+    subcommands::{connections, program},
+};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -18,7 +21,7 @@ use stead_init::{
 use stead_node_kube::shims;
 use stead_spec::{NodeSpec, metal::SlotStatus, node::NamespaceBoot};
 
-const USAGE: &str = "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version
+const USAGE: &str = "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | connections REQUEST | --version
        stead-node as|main USER DIRECTORY [--group=GROUP]... [--limit=RESOURCE:SOFT:HARD]...
                   [--capabilities=HEX] [--seccomp] [--no-new-privileges] -- PROGRAM [ARGUMENT]...
        stead-node slots | install BYTES DIGEST < IMAGE
@@ -54,6 +57,10 @@ pub fn main() -> ExitCode {
         ["main", args @ ..] => program::run_main(args),
         [shims::HOOK, root] => shims::run_hook(root),
         ["connect", address] => connect(address),
+        ["connections", request] => connections::main(request).unwrap_or_else(|e| {
+            eprintln!("stead-node: {e}");
+            ExitCode::FAILURE
+        }),
         ["slots"] => print_slots(Slots::load().and_then(|slots| slots.status())),
         ["install", size, digest] => install(size, digest),
         ["console", user, directory, rest @ ..] if rest.contains(&"--") => match program::take_console() {

@@ -23,7 +23,7 @@ use stead_init::{
     identity, instance_sysctls, lxcfs, memory_logs,
     modules::{self, Module},
     netboot,
-    network::{apply, dhcp, files},
+    network::{announcement, apply, dhcp, files},
     ntp, power, rescue,
     services::{self, Supervisor},
     slots,
@@ -335,6 +335,9 @@ async fn set_up_network(spec: &NodeSpec, state: &BootState, handle: &Handle) -> 
     }
     for reason in apply::set_up(&netlink, &spec.network).await {
         handle.warn(format!("network: {reason}"));
+    }
+    if state.metal.is_some() {
+        announcement::announce_all(&netlink, &spec.network).await;
     }
     for neighbour in &state.neighbours {
         if let Err(e) = netlink.add_neighbour(neighbour).await {

@@ -17,7 +17,7 @@ use stead_cluster::{
     plan::{health::serde_name, observed::ObservedNode, state_disk},
     state::identities,
 };
-use stead_cluster_file::{Kubernetes, ResolvedNode};
+use stead_cluster_file::ResolvedNode;
 use stead_core::{ClusterName, EngineKind, NodeName};
 use stead_faults::ListedFault;
 use stead_machine::node::health;
@@ -58,6 +58,8 @@ pub struct Published {
     pub node: NodeName,
     /// The destination port on the node.
     pub port: u16,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub udp: bool,
 }
 
 /// The state of one node.
@@ -201,7 +203,7 @@ pub async fn status_with_agents(
         warnings.extend(ca.and_then(|expires_s| expiry::of_ca(expires_s, now_s)));
     }
     let mut unmet: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let control_planes = record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes);
+    let control_planes = record.api_nodes();
     let mut all: Vec<NodeInfo> = record.spec.resolve().into_iter().map(NodeInfo::from_spec).collect();
     for name in record.remaining(&layout) {
         warnings.push(match is_metal {
@@ -216,7 +218,7 @@ pub async fn status_with_agents(
         all.push(NodeInfo::remaining(name, seen));
     }
     for resolved in all {
-        let is_control_plane = resolved.index < control_planes;
+        let is_control_plane = control_planes.contains(&resolved.name);
         let part = if is_control_plane { KubernetesRole::ControlPlane } else { KubernetesRole::Worker };
         let seen = observed.nodes.get(&resolved.name);
         let agent = seen.and_then(|o| o.status.clone());
@@ -229,7 +231,8 @@ pub async fn status_with_agents(
             (None, false) => "stopped".to_owned(),
         };
         // Routers and testers are not members of the engine's cluster.
-        let has_no_engine = seen.and_then(|o| o.spec.as_ref()).is_some_and(|spec| spec.engine.is_none());
+        let has_no_engine =
+            seen.and_then(|o| o.spec.as_ref()).map_or(!resolved.is_member, |spec| spec.engine.is_none());
         let engine = if has_no_engine { EngineKind::None } else { record.engine };
         let state = match agent.as_ref().and_then(|s| s.engine.as_ref()) {
             _ if engine.is_none() => "none".to_owned(),
@@ -309,14 +312,19 @@ fn published(network: &HostNetworkSpec) -> Vec<Published> {
     let listening = stead_network::observe(network).map(|state| state.listening).unwrap_or_default();
     let pairs = network.publish.iter().zip(listening);
     pairs
-        .map(|(one, listen)| Published { listen, node: one.publish.node.clone(), port: one.publish.port })
+        .map(|(one, listen)| Published {
+            listen,
+            node: one.publish.node.clone(),
+            port: one.publish.port,
+            udp: one.publish.udp,
+        })
         .collect()
 }
 
 /// Describes a node. The node may already have been removed from the cluster file.
 struct NodeInfo {
     name: NodeName,
-    index: u32,
+    is_member: bool,
     backend: BackendChoice,
     addresses: Vec<String>,
 }
@@ -324,13 +332,18 @@ struct NodeInfo {
 impl NodeInfo {
     fn from_spec(node: ResolvedNode) -> Self {
         let addresses = node.nics.iter().flat_map(|n| n.addresses.iter().map(|a| a.addr().to_string()));
-        Self { addresses: addresses.collect(), name: node.name, index: node.index, backend: node.backend }
+        Self {
+            addresses: addresses.collect(),
+            name: node.name,
+            is_member: node.is_member,
+            backend: node.backend,
+        }
     }
     /// Describes a node whose removal has not finished.
     fn remaining(name: NodeName, seen: Option<&ObservedNode>) -> Self {
         let interfaces = seen.and_then(|o| o.spec.as_ref()).into_iter().flat_map(|s| &s.network.interfaces);
         let addresses = interfaces.flat_map(|i| i.addresses.iter().map(|a| a.addr().to_string()));
-        Self { addresses: addresses.collect(), name, index: u32::MAX, backend: BackendChoice::Auto }
+        Self { addresses: addresses.collect(), name, is_member: true, backend: BackendChoice::Auto }
     }
 }
 

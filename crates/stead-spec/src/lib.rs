@@ -6,6 +6,7 @@
 pub mod agent;
 mod backend;
 pub mod config;
+pub mod connections;
 mod engines;
 pub mod faults;
 mod host_paths;

@@ -130,7 +130,7 @@ const CONNECT_TO_ADDRESSES: [&str; 11] = [
     "stead-init/src/",
     "stead-network/src/",
     "stead-node-kube/src/",
-    "stead-node/src/subcommands/connect.rs",
+    "stead-node/src/subcommands/",
     "stead-pod/src/lan/",
     "stead-scenario/src/run/command.rs",
 ];

@@ -230,7 +230,13 @@ fn ranges(draft: &mut Draft, origin: &str, key: &str, list: &str) {
     draft.set(origin, &["kubernetes", key], list.split(',').map(str::trim).collect::<Value>());
 }
 
-fn publish(draft: &mut Draft, origin: &str, (address, port): (IpAddr, i32), node: &str, node_port: u16) {
+fn publish(
+    draft: &mut Draft,
+    origin: &str,
+    (address, port): (IpAddr, i32),
+    node: &str,
+    node_port: impl std::fmt::Display,
+) {
     match u16::try_from(if port == -1 { 0 } else { port }) {
         Ok(port) => draft.append(
             origin,
@@ -293,15 +299,13 @@ fn node_options(
     };
     for (at, port) in node.extra_port_mappings.iter().enumerate() {
         let origin = format!("{origin}.extraPortMappings[{at}]");
-        match port.protocol.as_ref().is_none_or(|protocol| protocol.eq_ignore_ascii_case("tcp")) {
-            true => publish(
-                draft,
-                &origin,
-                (port.listen_address.unwrap_or(any), port.host_port),
-                name,
-                port.container_port,
-            ),
-            false => draft.skip(&origin, "only TCP ports can be published; see `kubernetes.host_routes`"),
+        let listen = (port.listen_address.unwrap_or(any), port.host_port);
+        match port.protocol.as_deref().map(str::to_ascii_lowercase).as_deref() {
+            None | Some("tcp") => publish(draft, &origin, listen, name, port.container_port),
+            Some("udp") => publish(draft, &origin, listen, name, format_args!("{}/udp", port.container_port)),
+            Some(_) => {
+                draft.skip(&origin, "only TCP and UDP ports can be published; see `kubernetes.host_routes`")
+            }
         }
     }
     patches(draft, &format!("{origin}."), scope, &node.kubeadm_config_patches, &node.kubeadm_json_patches);

@@ -248,7 +248,7 @@ fn managed_configuration(component: Component) -> Option<&'static [(&'static str
             ("apiVersion", None),
             ("kind", None),
             ("clusterDNS", None),
-            ("clusterDomain", None),
+            ("clusterDomain", Some("domain")),
             ("containerRuntimeEndpoint", None),
             ("registerWithTaints", Some("nodes.NAME.taints")),
         ]),

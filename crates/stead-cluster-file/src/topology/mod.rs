@@ -6,6 +6,7 @@
 use crate::{ClusterSpec, Network, NicKind, ResolvedNic, ResolvedNode};
 use ipnet::IpNet;
 use serde::Serialize;
+use std::net::IpAddr;
 use stead_core::{KeyError, ParseError, names::NodeName};
 use stead_spec::node::SharedRoute;
 
@@ -91,6 +92,11 @@ impl Topology {
 
     pub fn node(&self, name: &str) -> Option<&TopologyNode> {
         self.nodes.iter().find(|topo_node| topo_node.name.as_str() == name)
+    }
+
+    /// Returns the node that has this address.
+    pub fn owner(&self, address: IpAddr) -> Option<&TopologyNode> {
+        self.nodes.iter().find(|node| node.addresses().any(|own| own == address))
     }
 
     /// Returns the two nodes of a network that behaves like a cable, because nothing else is attached to it.
@@ -199,6 +205,11 @@ impl TopologyNode {
         let wires = self.nics.iter().filter(|other| other.is_physical());
         let index = wires.take_while(|other| other.name != nic.name).count();
         Wire { node: &self.name, nic, index }
+    }
+
+    /// Returns the node's addresses on all networks.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.nics.iter().flat_map(|nic| &nic.addresses).map(IpNet::addr)
     }
 
     /// Returns the node's interface on a network.

@@ -18,7 +18,7 @@ const MANAGEMENT: usize = 0;
 impl Topology {
     /// Computes each node's routes to the networks that it is not attached to. Each route takes the fewest hops and
     /// lists all equal-cost next hops.
-    pub(super) fn shortest_routes(&self) -> Vec<Vec<SharedRoute>> {
+    pub(crate) fn shortest_routes(&self) -> Vec<Vec<SharedRoute>> {
         let mut routes = vec![Vec::new(); self.nodes.len()];
         let on: Vec<Vec<usize>> = self.nodes.iter().map(|topo_node| self.networks_of(topo_node)).collect();
         let mut routers: Vec<Vec<usize>> = vec![Vec::new(); self.networks.len()];

@@ -57,6 +57,17 @@ fn labs_route_between_nodes_and_testers() {
 }
 
 #[test]
+fn kubernetes_labs_leave_the_management_network() {
+    let files = yaml_files("examples/labs/kubernetes");
+    assert!(!files.is_empty());
+    for (file, text) in files {
+        let mut lab = ClusterSpec::from_yaml(&file, &text).unwrap_or_else(|e| panic!("{e}"));
+        lab.choose_engine_networks(stead_core::EngineKind::Kubernetes, None).unwrap();
+        assert!(lab.engine_networks().all(|network| *network != lab.networks[0]), "{file}");
+    }
+}
+
+#[test]
 fn machine_examples_parse() {
     let files = yaml_files("examples/machine");
     assert!(!files.is_empty());

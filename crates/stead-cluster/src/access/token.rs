@@ -15,7 +15,7 @@ use stead_core::{ClusterName, text};
 use stead_files::state;
 use stead_spec::{
     NodeSpec,
-    kubernetes::{API_PORT, Bootstrap, DOMAIN, KubernetesSpec, PodNetwork},
+    kubernetes::{API_PORT, Bootstrap, KubernetesSpec, PodNetwork},
 };
 
 /// The control plane's admin kubeconfig.
@@ -94,7 +94,7 @@ fn documents(cluster: &ClusterName, part: &KubernetesSpec, version: &str) -> Str
     let mut all = json!({
         "apiVersion": api, "kind": "ClusterConfiguration",
         "clusterName": cluster, "kubernetesVersion": version, "controlPlaneEndpoint": endpoint(part),
-        "networking": { "serviceSubnet": ranges(&part.service_cidrs), "dnsDomain": DOMAIN },
+        "networking": { "serviceSubnet": ranges(&part.service_cidrs), "dnsDomain": part.domain() },
         // Stead's nodes run their own kube-proxy, and the cluster already has DNS.
         "proxy": { "disabled": true }, "dns": { "disabled": true },
     });

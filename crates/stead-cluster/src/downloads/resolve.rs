@@ -11,10 +11,7 @@ use stead_core::{
 };
 use stead_image::oci::cache::CacheSettings;
 use stead_network::{HostService, ServiceTarget};
-use stead_spec::{
-    container_runtime::{CacheSpec, Credentials, RuntimeSpec},
-    kubernetes::DOMAIN,
-};
+use stead_spec::container_runtime::{CacheSpec, Credentials, RuntimeSpec};
 
 /// The cache's port on the host's address in the first network.
 const CACHE_PORT: u16 = 8485;
@@ -181,8 +178,8 @@ impl<'a> Internal<'a> {
         let mut ranges: Vec<IpNet> = spec.networks.iter().flat_map(prefixes).collect();
         let mut domains = Vec::new();
         if let Some(first) = kubernetes.then(|| spec.kubernetes_nodes().ok()?.into_iter().next()).flatten() {
+            domains.extend([".svc".to_owned(), format!(".{}", first.domain())]);
             ranges.extend(first.pod_cidrs.into_iter().chain(first.service_cidrs));
-            domains.extend([".svc".to_owned(), format!(".{DOMAIN}")]);
         }
         Self { cluster: spec, ranges: IpNet::aggregate(&ranges), domains }
     }

@@ -96,13 +96,12 @@ pub enum RequestError {
     NoFaults(ClusterName),
     #[error("node {node} has no address{}", .network.as_ref().map(|name| format!(" on {name}")).unwrap_or_default())]
     NoAddress { node: String, network: Option<String> },
+    /// Why the destination of a trace or a connection cannot be used.
+    #[error("{0}")]
+    Destination(String),
 
     #[error("a local cluster named {0} already exists; choose another name for the bare-metal cluster")]
     LocalClusterExists(ClusterName),
-    #[error(
-        "node {0} has node-specific overlays, but all nodes of a bare-metal cluster must boot the same image"
-    )]
-    MetalOverlays(NodeName),
     #[error("{0} is a bare-metal cluster; Stead cannot control the power of its machines")]
     MetalPower(ClusterName),
     #[error("{0} is a bare-metal cluster; Stead has no access to its links")]

@@ -258,8 +258,12 @@ async fn reload(
             let new = prepare(host, *request, events).await?;
             new.check_addresses()?;
             // A machine that reboots by chance must not get an image before the others are ready for it.
-            let differs =
-                |old: &NodeConfig| new.configs.iter().any(|config| config.boot.image != old.boot.image);
+            let differs = |old: &NodeConfig| {
+                new.configs.iter().any(|config| {
+                    let (new, is_same_node) = (&config.boot.image, config.spec.name == old.spec.name);
+                    new.digest != old.boot.image.digest || is_same_node && *new != old.boot.image
+                })
+            };
             if read_published(layout)?.iter().any(differs) {
                 return refuse(
                     "image",

@@ -6,7 +6,9 @@ use crate::{
     access::bare_metal,
     apply::{
         manifests,
-        prepare::{UpRequest, kubernetes::machine_resources, overlay_layers, resolve_engine},
+        prepare::{
+            UpRequest, choose_engine_networks, kubernetes::machine_resources, overlay_layers, resolve_engine,
+        },
     },
     blocking::blocking,
     downloads::{Downloads, NodeLocation},
@@ -18,7 +20,7 @@ use crate::{
     state::identities::Pki,
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, UdpSocket},
     path::PathBuf,
 };
@@ -62,6 +64,7 @@ pub(super) async fn prepare(
     let engine = resolve_engine(&spec, &manifest)?;
     let layout = host.metal_layout(&spec.name);
     let old = Record::load(&layout)?;
+    choose_engine_networks(&mut spec, engine, old.as_ref(), events)?;
     let record = Record {
         schema: 1,
         original_dir: None,
@@ -79,11 +82,11 @@ pub(super) async fn prepare(
         engine,
     };
     let overlays = overlay_layers(&store, &record, events).await?;
-    let shared = overlays.values().next().cloned().unwrap_or_default();
-    if let Some((node, _)) = overlays.iter().find(|(_, own)| **own != shared) {
-        return Err(RequestError::MetalOverlays(node.clone()).into());
-    }
-    let image = Image { name: record.spec.image.clone(), digest, overlays: shared };
+    let image_of = |node: &NodeName| Image {
+        name: record.spec.image.clone(),
+        digest: digest.clone(),
+        overlays: overlays.get(node).cloned().unwrap_or_default(),
+    };
     if let Some(file) = Pki::lost_file(&layout) {
         return Err(RequestError::MetalCaLost(file).into());
     }
@@ -111,13 +114,15 @@ pub(super) async fn prepare(
         downloads.configure(&mut spec);
         let boot = |mac| BootFile {
             mac,
-            image: image.clone(),
+            image: image_of(&node.name),
             arguments: stead_cluster_file::metal::kernel_arguments(&node),
         };
         configs.extend(node.nics.first().map(|nic| NodeConfig { boot: boot(nic.mac), spec }));
     }
-    // This proves that the image can boot, and caches its initrd for the server.
-    open_image(host, &image).await?;
+    // This proves that the images can boot, and caches their initrds for the server.
+    for image in BTreeSet::from_iter(configs.iter().map(|config| &config.boot.image)) {
+        open_image(host, image).await?;
+    }
     let version = manifest.engine_version().filter(|_| !engine.is_none()).map(str::to_owned);
     Ok(Prepared { layout, record, configs, version, pki, downloads, is_new: old.is_none() })
 }

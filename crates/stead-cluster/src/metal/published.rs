@@ -23,7 +23,7 @@ use stead_spec::{NodeSpec, node::EngineRole};
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One build of an image, with the cluster's overlays.
+/// One build of an image, with a node's overlays.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Image {

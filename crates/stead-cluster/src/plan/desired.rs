@@ -16,7 +16,7 @@ use std::{
 };
 use stead_agent::Identity;
 use stead_cluster_file::{ClusterSpec, NicKind, ResolvedNic, ResolvedNode, Topology, topology::TopologyNode};
-use stead_core::{Digest, EngineKind, ImageName, NodeName};
+use stead_core::{Digest, EngineFacts, EngineKind, ImageName, NodeName};
 use stead_image::{digest, kubernetes::versions::Versions};
 use stead_machine::{
     NodeMachine, backend,
@@ -75,8 +75,8 @@ pub struct EngineGroup {
     pub engine: EngineKind,
     /// The engine version, if it is known. For Kubernetes, it is the version of the API server.
     pub version: Option<String>,
-    /// The network on which the members reach each other, or `None` if the plan does not change networks.
-    pub network: Option<String>,
+    /// The networks on which the members reach each other. Empty if the plan does not change networks.
+    pub networks: Vec<String>,
     pub members: BTreeSet<NodeName>,
 }
 
@@ -85,7 +85,7 @@ impl EngineGroup {
     pub(crate) fn of_nodes(engine: EngineKind, nodes: &[DesiredNode]) -> Vec<Self> {
         let members =
             nodes.iter().filter(|node| node.spec.engine.is_some()).map(|node| node.machine.name.clone());
-        let group = Self { engine, version: None, network: None, members: members.collect() };
+        let group = Self { engine, version: None, networks: Vec::new(), members: members.collect() };
         if engine.is_none() { Vec::new() } else { vec![group] }
     }
 }
@@ -312,10 +312,10 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let mut groups = EngineGroup::of_nodes(kind, &nodes);
     for group in &mut groups {
         group.version = inputs.manifest.engine_version().map(str::to_owned);
-        group.network = spec.engine_network().map(|network| network.name.clone());
+        group.networks = spec.engine_networks().map(|network| network.name.clone()).collect();
     }
     Ok(Desired {
-        network: host_network(inputs, &resolved, &parts, &groups),
+        network: host_network(inputs, &resolved, &parts),
         groups,
         nodes,
         binaries: BTreeMap::new(),
@@ -457,6 +457,18 @@ fn engine_address(spec: &ClusterSpec, node: &ResolvedNode, kubernetes: Option<&K
     own.copied().or_else(on_network).unwrap_or_else(|| first_address(node))
 }
 
+/// Returns the user's preseed. If Incus or LXD runs on another network, it must also listen on the first, where this host
+/// connects to it.
+fn preseed(spec: &ClusterSpec, node: &ResolvedNode, facts: &EngineFacts) -> serde_json::Value {
+    const KEY: &str = "core.https_address";
+    let mut preseed = spec.preseed();
+    let is_elsewhere = facts.bridge.is_some() && spec.engine_nic(node) != node.nics.first();
+    if is_elsewhere && preseed["config"].get(KEY).is_none() {
+        preseed["config"][KEY] = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), facts.port).to_string().into();
+    }
+    preseed
+}
+
 fn first_address(node: &ResolvedNode) -> IpAddr {
     node.nics.first().and_then(|n| n.addresses.first()).map_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpNet::addr)
 }
@@ -576,7 +588,7 @@ fn node_spec(
             address: SocketAddr::new(engine_address(spec, node, kubernetes), facts.port),
             bridge: facts.bridge.unwrap_or_default().to_owned(),
             storage_disk: disk_of(DiskRole::Storage),
-            preseed: spec.preseed(),
+            preseed: preseed(spec, node, facts),
             pressure: spec.pressure(),
             kubernetes: kubernetes.cloned().map(Box::new),
         }),
@@ -590,16 +602,10 @@ fn node_spec(
     }
 }
 
-fn host_network(
-    inputs: &Inputs<'_>,
-    nodes: &[ResolvedNode],
-    parts: &[KubernetesSpec],
-    groups: &[EngineGroup],
-) -> HostNetworkSpec {
+fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[KubernetesSpec]) -> HostNetworkSpec {
     let spec = &inputs.record.spec;
     let load_balancers = parts.first().map_or(&[][..], |part| &part.load_balancer_cidrs);
     let api_address = parts.first().and_then(|part| part.api_address).map(IpNet::from);
-    let has_engine = |name: &String| groups.iter().any(|group| group.network.as_ref() == Some(name));
     let bridges = spec
         .networks
         .iter()
@@ -625,7 +631,7 @@ fn host_network(
                 .iter()
                 .copied()
                 .chain(api_address)
-                .filter(|_| has_engine(&n.name))
+                .filter(|range| n.addresses(0).iter().any(|prefix| prefix.contains(range)))
                 .collect(),
         })
         .collect();
@@ -685,6 +691,7 @@ fn engine_publish(
             listen: SocketAddr::new(IpAddr::from([127, 0, 0, 1]), 0),
             node: first.name.clone(),
             port,
+            udp: false,
         },
         target: serves(first),
         others: others.into_iter().map(serves).collect(),

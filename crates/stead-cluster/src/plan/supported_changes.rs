@@ -142,6 +142,7 @@ fn immutable_setting_change(desired: &Desired, observed: &Observed) -> Option<St
     let (key, was, becomes) = [
         ("service_cidrs", list(&was.service_cidrs), list(&becomes.service_cidrs)),
         ("pod_cidrs", list(&was.pod_cidrs), list(&becomes.pod_cidrs)),
+        ("domain", was.domain().to_owned(), becomes.domain().to_owned()),
         ("bootstrap", word(was.bootstrap), word(becomes.bootstrap)),
     ]
     .into_iter()

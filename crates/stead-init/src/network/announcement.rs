@@ -1,5 +1,6 @@
 //! Updates the neighbours' ARP or NDP caches after an address has moved to this node.
 
+use crate::sys::blocking::blocking;
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, bind, ipproto, send, sendto, socket_with, sockopt,
 };
@@ -8,7 +9,22 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6},
 };
 use stead_core::MacAddress;
+use stead_netlink::Netlink;
 use stead_os::packet::PacketSocket;
+use stead_spec::node::NetworkSpec;
+
+/// Announces the node's static addresses. A host that was looking for one of them a moment ago would otherwise fail its
+/// next connection with "No route to host". Failures only delay the first contact, and are ignored.
+pub async fn announce_all(netlink: &Netlink, network: &NetworkSpec) {
+    for interface in &network.interfaces {
+        let Ok(link) = netlink.link(&interface.name).await else { continue };
+        let (Some(mac), addresses) = (link.mac, interface.addresses.clone()) else { continue };
+        blocking(move || {
+            addresses.iter().for_each(|address| drop(announce(address.addr(), mac, link.index)))
+        })
+        .await;
+    }
+}
 
 /// Announces that `address` is at `mac`, on the interface with the index `link`. Blocks on I/O.
 pub fn announce(address: IpAddr, mac: MacAddress, link: u32) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Captures frames on the host side of a network's links, for pcapng output and for tracing individual packets.
+//! Captures frames on the host side of a network's links, and writes them as pcapng.
 //!
 //! Callers map links to nodes.
 
@@ -19,7 +19,7 @@ use std::{
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     time::{Duration, Instant, SystemTime},
 };
-use stead_core::{Failure, FailureKind, MacAddress};
+use stead_core::{Failure, FailureKind};
 use stead_netlink::{Netlink, NetlinkError};
 use stead_os::{
     CommandError, Program,
@@ -28,16 +28,6 @@ use stead_os::{
 
 /// The interval for trying again to capture on a missing link. The link returns if its machine restarts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// A BPF filter that accepts only unicast frames, as compiled by `tcpdump -ddd not ether multicast`. Without it, frames
-/// that a bridge floods to hundreds of nodes would overflow the queue of a [`PacketTracer`].
-const UNICAST_ONLY: [BpfInstruction; 4] = [
-    BpfInstruction { code: 48, jt: 0, jf: 0, k: 0 },
-    BpfInstruction { code: 69, jt: 0, jf: 1, k: 1 },
-    BpfInstruction { code: 6, jt: 0, jf: 0, k: 0 },
-    BpfInstruction { code: 6, jt: 0, jf: 0, k: 256 << 10 },
-];
-/// The length of an Ethernet header.
-const ETHERNET_BYTES: usize = 14;
 
 /// A failure to capture frames.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +90,7 @@ fn steps(text: &str) -> Vec<BpfInstruction> {
 }
 
 /// Opens a network namespace and returns the index of each of its links, by name.
-fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), CaptureError> {
+pub(super) fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), CaptureError> {
     let ns =
         netns::open(netns).map_err(|source| CaptureError::Namespace { netns: netns.to_owned(), source })?;
     let found = netlink::with(Some(ns.as_fd()), async |links: Netlink| links.links().await)?;
@@ -194,89 +184,6 @@ pub fn capture(
     Ok(captured)
 }
 
-/// One observation of a traced packet on a link. A traced packet is recognised by its mark, a string that it contains.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sighting {
-    /// The interface name in the cluster's network namespace.
-    pub device: String,
-    /// `true` if the node sent the packet, `false` if it received it.
-    pub is_sent: bool,
-    /// The frame's destination MAC address.
-    pub to: MacAddress,
-    /// Whether this is an ICMP error that quotes the marked packet.
-    pub is_icmp: bool,
-    /// The capture time, since the Unix epoch.
-    pub at: Duration,
-    /// The sequence number that follows the mark.
-    pub number: u32,
-}
-
-/// Watches all links of a network for packets that contain a given string, called the mark.
-#[derive(Debug)]
-pub struct PacketTracer {
-    socket: PacketSocket,
-    names: BTreeMap<u32, String>,
-    mark: Vec<u8>,
-}
-
-impl PacketTracer {
-    /// Starts watching the running network in `netns`. Blocks.
-    pub fn new(netns: &str, mark: &str) -> Result<Self, CaptureError> {
-        let (ns, links) = links(netns)?;
-        let socket = netns::inside(ns.as_fd(), || PacketSocket::open(0, &UNICAST_ONLY))
-            .map_err(|source| CaptureError::Namespace { netns: netns.to_owned(), source })?;
-        let names = links.into_iter().map(|(name, index)| (index, name)).collect();
-        Ok(Self { socket, names, mark: mark.as_bytes().to_vec() })
-    }
-
-    /// Collects marked packets until none has arrived for `quiet`. Blocks.
-    pub fn gather(&self, quiet: Duration) -> Vec<Sighting> {
-        let mut buffer = vec![0; 64 << 10];
-        let mut seen = Vec::new();
-        let mut last = Instant::now();
-        while let Some(left) = quiet.checked_sub(last.elapsed()).filter(|left| !left.is_zero()) {
-            let mut watched = [PollFd::new(&self.socket, PollFlags::IN)];
-            let left = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) };
-            if poll(&mut watched, Some(&left)) != Ok(1) {
-                continue;
-            }
-            let Ok(packet) = self.socket.receive(&mut buffer) else { continue };
-            let Some(device) = self.names.get(&packet.link) else { continue };
-            if let Some((to, is_icmp, number)) = marked(packet.bytes, &self.mark) {
-                last = Instant::now();
-                seen.push(Sighting {
-                    device: device.clone(),
-                    is_sent: !packet.is_outgoing,
-                    to,
-                    is_icmp,
-                    at: packet.at,
-                    number,
-                });
-            }
-        }
-        seen
-    }
-}
-
-/// If a frame contains the mark, returns its destination, whether it is ICMP, and the number after the mark.
-fn marked(frame: &[u8], mark: &[u8]) -> Option<(MacAddress, bool, u32)> {
-    let at = frame.windows(mark.len()).position(|window| window == mark)?;
-    let digits = frame[at + mark.len()..].iter().take_while(|byte| byte.is_ascii_digit());
-    let number = digits.fold(0_u32, |n, byte| n.saturating_mul(10).saturating_add(u32::from(byte - b'0')));
-    let to = MacAddress(*frame.first_chunk()?);
-    // Skip any VLAN tags between the addresses and the EtherType.
-    let mut packet = ETHERNET_BYTES;
-    while matches!(frame.get(packet - 2..packet)?, [0x81, 0x00] | [0x88, 0xa8]) {
-        packet += 4;
-    }
-    let is_icmp = match frame.get(packet - 2..packet)? {
-        [0x08, 0x00] => *frame.get(packet + 9)? == 1,
-        [0x86, 0xdd] => *frame.get(packet + 6)? == 58,
-        _ => return None,
-    };
-    Some((to, is_icmp, number))
-}
-
 /// Returns the bytes received and sent by each link of a running network, by name. Blocks.
 pub fn counters(netns: &str) -> Result<BTreeMap<String, (u64, u64)>, CaptureError> {
     let failed = |source| CaptureError::Namespace { netns: netns.to_owned(), source };
@@ -300,7 +207,6 @@ fn parse_net_dev(text: &str) -> BTreeMap<String, (u64, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn tcpdump_filter_output_is_parsed() {
@@ -312,30 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn marked_packets_are_found_with_and_without_vlan_tags() {
-        let mut frame = [&[2, 0, 0, 0, 0, 9][..], &[2, 0, 0, 0, 0, 1], &[0x08, 0x00], &[0; 40]].concat();
-        frame[14 + 9] = 17;
-        frame.extend(b"stead-7:12.rest");
-        let to = MacAddress([2, 0, 0, 0, 0, 9]);
-        assert_eq!(marked(&frame, b"stead-7:"), Some((to, false, 12)));
-        assert_eq!(marked(&frame, b"stead-8:"), None);
-        frame.splice(12..12, [0x81, 0x00, 0, 10]);
-        frame[18 + 9] = 1;
-        assert_eq!(marked(&frame, b"stead-7:"), Some((to, true, 12)));
-    }
-
-    #[test]
     fn proc_net_dev_is_parsed() {
         let text = "Inter-|   Receive  |  Transmit\n face |bytes    packets errs|bytes\n\
                     v5d414: 1234 5 0 0 0 0 0 0 987 6 0 0 0 0 0 0\n    lo:       0 0 0 0 0 0 0 0 1 0 0 0 0 0 0 0\n";
         let read = parse_net_dev(text);
         assert_eq!((read["v5d414"], read["lo"], read.len()), ((1234, 987), (0, 1), 2));
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_frames_do_not_panic(frame in proptest::collection::vec(any::<u8>(), 0..80)) {
-            let _ = marked(&frame, b"a");
-        }
     }
 }

@@ -4,7 +4,7 @@
 
 use super::{
     api_health::{self, ApiHealth},
-    local_user,
+    forward_udp, local_user,
 };
 use crate::{cluster::PublishTarget, netns};
 use rustix::net::sockopt;
@@ -25,6 +25,7 @@ use stead_http::{
     proxy::{OnFailure, forward_stream, set_keepalive},
     server::accept_loop,
 };
+use stead_spec::Publish;
 use stead_supervisor::files;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -63,6 +64,7 @@ struct Accepted {
 pub struct Connector {
     accepted: mpsc::UnboundedSender<Accepted>,
     permits: Arc<Semaphore>,
+    netns: Arc<OwnedFd>,
 }
 
 impl std::fmt::Debug for Accepted {
@@ -237,8 +239,10 @@ impl Connector {
     pub fn open(netns: OwnedFd) -> io::Result<Self> {
         let (accepted, mut arriving) = mpsc::unbounded_channel::<Accepted>();
         let (ready, is_ready) = std::sync::mpsc::channel();
+        let netns = Arc::new(netns);
+        let own = Arc::clone(&netns);
         thread::Builder::new().name("port-forward".to_owned()).spawn(move || {
-            let runtime = netns::enter(netns.as_fd())
+            let runtime = netns::enter(own.as_fd())
                 .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
             match runtime {
                 Err(e) => drop(ready.send(Err(e))),
@@ -253,7 +257,7 @@ impl Connector {
             }
         })?;
         is_ready.recv().map_err(|_| io::Error::other("the port forwarding thread exited unexpectedly"))??;
-        Ok(Self { accepted, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)) })
+        Ok(Self { accepted, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), netns })
     }
 }
 
@@ -275,7 +279,7 @@ async fn proxy(accepted: Accepted) {
 pub struct Forwarder {
     /// The bound address, with port 0 resolved to the actual port.
     pub listening: SocketAddr,
-    publish: String,
+    publish: Publish,
     targets: watch::Sender<Arc<Targets>>,
     task: JoinHandle<()>,
 }
@@ -289,27 +293,41 @@ impl Forwarder {
         before: Option<SocketAddr>,
     ) -> io::Result<Self> {
         let requested = published.publish.listen;
-        let listener = match before.filter(|b| requested.port() == 0 && b.ip() == requested.ip()) {
-            Some(again) => match TcpListener::bind(again).await {
-                Ok(listener) => listener,
-                Err(_) => TcpListener::bind(requested).await?,
-            },
-            None => TcpListener::bind(requested).await?,
-        };
-        let listening = listener.local_addr()?;
         let (targets, receiver) = watch::channel(Targets::new(published));
-        let task = tokio::spawn(accept(listener, receiver, connector.clone()));
-        Ok(Self { listening, publish: published.publish.to_string(), targets, task })
+        let start = async |address: SocketAddr| -> io::Result<_> {
+            let targets = receiver.clone();
+            if published.publish.udp {
+                let socket = forward_udp::listen(address).await?;
+                let (listening, target) = (socket.local_addr()?, move || targets.borrow().addresses[0]);
+                return Ok((
+                    listening,
+                    tokio::spawn(forward_udp::serve(socket, Arc::clone(&connector.netns), target)),
+                ));
+            }
+            let listener = TcpListener::bind(address).await?;
+            Ok((listener.local_addr()?, tokio::spawn(accept(listener, targets, connector.clone()))))
+        };
+        let again = before.filter(|before| requested.port() == 0 && before.ip() == requested.ip());
+        let (listening, task) = match start(again.unwrap_or(requested)).await {
+            Err(_) if again.is_some() => start(requested).await?,
+            started => started?,
+        };
+        Ok(Self { listening, publish: published.publish.clone(), targets, task })
     }
 
     /// Returns whether this forwarder was created for the same `publish` entry.
     pub(crate) fn is_for(&self, published: &PublishTarget) -> bool {
-        self.publish == published.publish.to_string()
+        self.publish == published.publish
+    }
+
+    /// Returns whether this forwarder has the address and the protocol that an entry needs.
+    pub(crate) fn listens_for(&self, publish: &Publish) -> bool {
+        self.listening == publish.listen && self.publish.udp == publish.udp
     }
 
     /// Sends new connections to the targets of `published`.
     pub(crate) fn retarget(&mut self, published: &PublishTarget) {
-        self.publish = published.publish.to_string();
+        self.publish = published.publish.clone();
         self.targets.send_replace(Targets::new(published));
     }
 

@@ -12,6 +12,7 @@ mod dnsmasq;
 pub mod faults;
 mod flooding;
 pub mod forward;
+mod forward_udp;
 pub mod host_routes;
 mod host_services;
 mod inspect;
@@ -21,6 +22,7 @@ mod pasta;
 pub mod pcapng;
 mod spec;
 mod supervisor;
+pub mod tracer;
 
 pub use host_services::CacheHandler;
 pub use inspect::{Drift, Inspection, inspect};

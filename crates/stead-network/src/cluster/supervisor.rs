@@ -294,7 +294,7 @@ impl Supervisor {
             self.spec.publish.iter().map(|published| take(&mut old, |f| f.is_for(published))).collect();
         for (published, kept) in self.spec.publish.iter().zip(&mut kept) {
             if kept.is_none() && published.publish.listen.port() != 0 {
-                *kept = take(&mut old, |f| f.listening == published.publish.listen);
+                *kept = take(&mut old, |f| f.listens_for(&published.publish));
             }
         }
         // Close the ports that are no longer published before opening any, because a new port may need the same

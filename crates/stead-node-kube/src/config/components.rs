@@ -13,7 +13,7 @@ use std::{
 use stead_core::{ClusterName, NodeName};
 use stead_spec::{
     kubernetes::{
-        API_PORT, Component, DOMAIN, KubernetesSpec, PodNetwork, ProxyMode, REGISTRY_PACKAGE, Registry, Taint,
+        API_PORT, Component, KubernetesSpec, PodNetwork, ProxyMode, REGISTRY_PACKAGE, Registry, Taint,
     },
     node::AgentSpec,
     recipe::{Readiness, Restart, Service},
@@ -230,7 +230,7 @@ impl Context<'_> {
             ("requestheader-extra-headers-prefix", "X-Remote-Extra-".into()),
             ("requestheader-group-headers", "X-Remote-Group".into()),
             ("requestheader-username-headers", "X-Remote-User".into()),
-            ("service-account-issuer", format!("https://kubernetes.default.svc.{DOMAIN}")),
+            ("service-account-issuer", format!("https://kubernetes.default.svc.{}", self.spec.domain())),
             ("service-account-key-file", format!("{pki}/sa.pub")),
             ("service-account-signing-key-file", format!("{pki}/sa.key")),
             ("service-cluster-ip-range", joined(&self.spec.service_cidrs)),
@@ -372,7 +372,7 @@ impl Context<'_> {
             "authorization": { "mode": "Webhook" },
             "cgroupDriver": "cgroupfs",
             "clusterDNS": self.dns(),
-            "clusterDomain": DOMAIN,
+            "clusterDomain": self.spec.domain(),
             "containerRuntimeEndpoint": format!("unix://{}", self.spec.runtime.kind.socket()),
             "enableProfilingHandler": false,
             "enforceNodeAllocatable": ["pods"],

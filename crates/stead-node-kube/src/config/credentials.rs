@@ -21,7 +21,7 @@ use std::{
 use stead_agent::Identity;
 use stead_core::NodeName;
 use stead_init::sys::files;
-use stead_spec::kubernetes::{API_PORT, DOMAIN};
+use stead_spec::kubernetes::API_PORT;
 use time::OffsetDateTime;
 
 /// The superuser group, which bypasses authorization.
@@ -54,7 +54,7 @@ pub fn control_plane(
         ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost", node]
             .map(str::to_owned)
             .into();
-    names.push(format!("kubernetes.default.svc.{DOMAIN}"));
+    names.push(format!("kubernetes.default.svc.{}", spec.domain()));
     names.push(format!("{node}.{}", context.cluster));
     let mut addresses = own.clone();
     addresses.extend(spec.service_cidrs.iter().filter_map(|range| {

@@ -11,7 +11,6 @@ use crate::{
 };
 use serde_json::{Value, json};
 use std::{fs, io, path::PathBuf};
-use stead_spec::kubernetes::DOMAIN;
 
 /// The kinds allowed in an image's manifests, each with its resource name and whether it is namespaced.
 const KINDS: [(&str, &str, bool); 17] = [
@@ -113,7 +112,7 @@ fn values(context: &Context<'_>) -> [(&'static str, String); 4] {
         ("\"@DNS_ADDRESSES@\"", json!(dns).to_string()),
         ("\"@IP_FAMILIES@\"", json!(families).to_string()),
         ("@DNS_ADDRESS@", dns.first().map(ToString::to_string).unwrap_or_default()),
-        ("@DOMAIN@", DOMAIN.to_owned()),
+        ("@DOMAIN@", context.spec.domain().to_owned()),
     ]
 }
 

@@ -109,7 +109,7 @@ impl Member {
         renewals: u32,
     ) -> Result<(), NetlinkError> {
         let netlink = Netlink::open()?;
-        let link = self.first_link(&netlink).await?;
+        let link = self.link_for(&netlink, address).await?;
         netlink.add_service_address(link.index, address, Some(lifetime_s)).await?;
         if renewals == 0 {
             self.handle.event(EventKind::Engine, format!("kubernetes: took the API address {address}"));
@@ -125,7 +125,9 @@ impl Member {
     pub(super) async fn release_api_address(&self) -> Option<()> {
         let (address, api) = (self.spec.api_address?, self.admin().ok()?);
         let netlink = Netlink::open().ok()?;
-        netlink.remove_address(self.first_link(&netlink).await.ok()?.index, IpNet::from(address)).await;
+        netlink
+            .remove_address(self.link_for(&netlink, address).await.ok()?.index, IpNet::from(address))
+            .await;
         let path = format!("{LEASES}/{NAME}");
         let lease: Lease = api.get(&path).await.ok()?;
         if lease.spec.holder_identity == self.node.as_str() {

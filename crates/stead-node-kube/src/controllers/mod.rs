@@ -15,12 +15,27 @@ use super::{
     config::{components::LOCAL_API_PORT, credentials},
 };
 use ipnet::IpNet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
+use stead_spec::node::Interface;
 
 impl Member {
-    /// Returns this node's addresses on the cluster network, with their prefix lengths.
+    /// Returns this node's addresses on all of its networks, with their prefix lengths.
     fn node_addresses(&self) -> impl Iterator<Item = IpNet> {
-        self.handle.spec().network.interfaces.first().into_iter().flat_map(|i| i.addresses.iter().copied())
+        self.handle.spec().network.interfaces.iter().flat_map(|i| i.addresses.iter().copied())
+    }
+
+    /// Returns the interface on the network of an address. The first one stands in, because the spec lists no addresses
+    /// for a DHCP interface.
+    fn interface_for(&self, address: IpAddr) -> Option<&Interface> {
+        let all = &self.handle.spec().network.interfaces;
+        all.iter()
+            .find(|interface| interface.addresses.iter().any(|own| own.contains(&address)))
+            .or(all.first())
+    }
+
+    /// Returns the interface that has the node's Kubernetes addresses.
+    pub(crate) fn cluster_interface(&self) -> Option<&Interface> {
+        self.interface_for(self.context(true).address())
     }
 }
 

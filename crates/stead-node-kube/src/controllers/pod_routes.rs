@@ -7,22 +7,22 @@ use tokio::{sync::watch, time::timeout};
 impl Member {
     /// Keeps the pod network in sync with the cluster's Nodes.
     pub async fn sync_pod_network(&self, mut nodes: watch::Receiver<Vec<Node>>) {
-        let link = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
+        let interface = self.cluster_interface();
+        let link = interface.map_or("", |interface| &interface.name);
+        let networks = interface.map_or(&[][..], |interface| &interface.addresses);
         let mut network = pod_network::PodNetworkState::default();
         let mut warnings = Warnings::new(&self.handle);
         let mut admits_pods = self.admits_pods.subscribe();
         loop {
-            let planned = pod_network::plan(&nodes.borrow_and_update(), &self.node);
+            let planned = pod_network::plan(&nodes.borrow_and_update(), &self.node, networks);
             let mut desired = match self.spec.pod_network {
                 PodNetwork::Bridge => planned,
                 // A network plugin manages the routes.
                 PodNetwork::None => pod_network::PodNetworkPlan::default(),
             };
-            // A node on another network cannot be a next hop, so skip its routes.
-            desired.retain_on_link(&self.node_addresses().collect::<Vec<_>>());
             desired.add_service_routes(&self.spec);
             desired.admits_pods = *admits_pods.borrow_and_update();
-            let done = network.apply(&desired, &self.context(true), &link, &self.handle).await;
+            let done = network.apply(&desired, &self.context(true), link, &self.handle).await;
             warnings.set(done.as_ref().err().map(pod_network::describe));
             let changed = async {
                 tokio::select! {

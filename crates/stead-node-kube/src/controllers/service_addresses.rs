@@ -11,7 +11,7 @@ use crate::{
     },
     config::{components, host_ports},
     health::warnings::Warnings,
-    network::load_balancer,
+    network::{addresses, load_balancer},
 };
 use http_body_util::Full;
 use hyper::{Request, header};
@@ -103,7 +103,7 @@ impl Member {
         tokio::join!(follow, follow_pods, reconcile);
     }
 
-    /// Returns the address ranges that Services may use on the cluster network.
+    /// Returns the address ranges that Services may use.
     fn ranges(&self) -> load_balancer::Ranges {
         let spec = &self.handle.spec().network;
         let gateways = spec.interfaces.iter().flat_map(|i| i.routes.iter().filter_map(|r| r.via));
@@ -161,11 +161,13 @@ impl Member {
     }
 
     async fn set_serves_annotation(&self, api: &ApiClient, serves: bool) -> Result<(), ApiError> {
-        let change = json!({ "metadata": { "annotations": { load_balancer::SERVES: serves.to_string() } } });
+        let own = addresses::join(self.node_addresses());
+        let annotations = json!({ load_balancer::SERVES: serves.to_string(), addresses::OWN: own });
+        let change = json!({ "metadata": { "annotations": annotations } });
         api.patch(&drain::node_path(&self.node), Patch::Merge, &change).await
     }
 
-    /// Adds and removes load balancer addresses on the first interface so that `own` matches `desired`.
+    /// Adds and removes load balancer addresses so that `own` matches `desired`.
     async fn sync_addresses(
         &self,
         own: &mut BTreeSet<IpAddr>,
@@ -175,11 +177,12 @@ impl Member {
             return Ok(());
         }
         let netlink = Netlink::open()?;
-        let link = self.first_link(&netlink).await?;
         for address in own.difference(desired) {
+            let link = self.link_for(&netlink, *address).await?;
             netlink.remove_address(link.index, IpNet::from(*address)).await;
         }
         for address in desired.difference(own) {
+            let link = self.link_for(&netlink, *address).await?;
             netlink.add_service_address(link.index, *address, None).await?;
             self.announce(*address, &link).await;
         }
@@ -187,10 +190,9 @@ impl Member {
         Ok(())
     }
 
-    /// Returns the node's interface on the cluster network.
-    pub(super) async fn first_link(&self, netlink: &Netlink) -> Result<Link, NetlinkError> {
-        let name = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
-        netlink.link(&name).await
+    /// Returns the link on which this node holds a load balancer address or the API address.
+    pub(super) async fn link_for(&self, netlink: &Netlink, address: IpAddr) -> Result<Link, NetlinkError> {
+        netlink.link(self.interface_for(address).map_or("", |interface| &interface.name)).await
     }
 
     /// Updates the neighbours' caches after an address has moved to this node.

@@ -21,7 +21,7 @@ use std::{
 use stead_os::chain;
 use stead_spec::{
     agent::{Readiness, ReadinessCheck, ServiceState, Unready},
-    kubernetes::{API_PORT, Component, DOMAIN, PodNetwork},
+    kubernetes::{API_PORT, Component, PodNetwork},
 };
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::{
@@ -127,7 +127,7 @@ impl Member {
         for server in servers {
             let attempt = |n: u32| async move {
                 sleep(DNS_INTERVAL * n).await;
-                let answered = timeout(limit, query((server, 53).into())).await;
+                let answered = timeout(limit, query((server, 53).into(), self.spec.domain())).await;
                 answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             };
             let answered = select_ok((0..DNS_QUERIES).map(|n| attempt(n).boxed())).await.map(drop);
@@ -215,7 +215,7 @@ fn pod_problem(pod: &Pod) -> Option<String> {
 }
 
 /// Looks up the `kubernetes` Service (RFC 1035, section 4.1).
-async fn query(server: SocketAddr) -> io::Result<()> {
+async fn query(server: SocketAddr, domain: &str) -> io::Result<()> {
     const NAME_ERROR: u8 = 3;
     let any =
         if server.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -223,7 +223,7 @@ async fn query(server: SocketAddr) -> io::Result<()> {
     socket.connect(server).await?;
     // The header has an ID, the flag "recursion desired" and one question.
     let mut message = vec![0x53, 0x74, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    for label in ["kubernetes", "default", "svc"].into_iter().chain(DOMAIN.split('.')) {
+    for label in ["kubernetes", "default", "svc"].into_iter().chain(domain.split('.')) {
         message.push(label.len() as u8);
         message.extend(label.bytes());
     }

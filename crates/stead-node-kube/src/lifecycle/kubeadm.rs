@@ -26,7 +26,7 @@ use stead_init::sys::{
 };
 use stead_os::Program;
 use stead_spec::{
-    kubernetes::{API_PORT, Component, DOMAIN},
+    kubernetes::{API_PORT, Component},
     recipe::Service,
 };
 use tokio::time::sleep;
@@ -161,7 +161,7 @@ impl Context<'_> {
             "apiVersion": API_VERSION, "kind": "ClusterConfiguration",
             "clusterName": self.cluster, "kubernetesVersion": version,
             "networking": {
-                "podSubnet": ranges(&spec.pod_cidrs), "serviceSubnet": ranges(&spec.service_cidrs), "dnsDomain": DOMAIN,
+                "podSubnet": ranges(&spec.pod_cidrs), "serviceSubnet": ranges(&spec.service_cidrs), "dnsDomain": spec.domain(),
             },
             // Each API server uses the etcd member on its own node.
             "etcd": { "external": {

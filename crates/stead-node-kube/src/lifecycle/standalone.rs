@@ -218,6 +218,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         pod_cidrs: Vec::new(),
         service_cidrs: Vec::new(),
         load_balancer_cidrs: Vec::new(),
+        domain: None,
         api_names: Vec::new(),
         api_address: None,
         pod_network: PodNetwork::Bridge,

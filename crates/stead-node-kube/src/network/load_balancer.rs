@@ -3,6 +3,7 @@
 //! Each Service of type LoadBalancer gets an address from a pool. One node holds each address, and another takes over
 //! if it fails. Every node computes the same [`plan`] from the same watched lists, so no coordination is needed.
 
+use super::addresses;
 use crate::api::objects::{EndpointSlice, Node, ObjectMeta, Service};
 use ipnet::IpNet;
 use serde_json::{Value, json};
@@ -35,9 +36,9 @@ pub struct LoadBalancerPlan {
 pub struct Ranges {
     /// The pool for Services of type LoadBalancer.
     pub pool: Vec<IpNet>,
-    /// The cluster network's prefixes. External IPs outside them must be routed by other means.
+    /// The prefixes of this node's networks. External IPs outside them must be routed by other means.
     pub network: Vec<IpNet>,
-    /// Addresses of other machines on that network, which Services must not take.
+    /// Addresses of other machines on these networks, which Services must not take.
     pub machines: BTreeSet<IpAddr>,
 }
 
@@ -52,29 +53,24 @@ pub fn plan(
     let Ranges { pool, network, machines } = ranges;
     // Exclude the addresses of nodes and other machines. Otherwise any user who can create a Service could hijack the
     // address of a node or the host.
-    let of_nodes = nodes.iter().flat_map(|n| &n.status.addresses);
     let machines: BTreeSet<IpAddr> =
-        of_nodes.filter_map(|a| a.address.parse().ok()).chain(machines.iter().copied()).collect();
-    // A cordoned node is about to stop, so move its addresses away if another node can take them.
+        nodes.iter().flat_map(addresses::taken).chain(machines.iter().copied()).collect();
     let serves = |n: &&Node| n.is_ready() && n.metadata.annotations.get(SERVES).is_some_and(|v| v == "true");
-    let mut ready: Vec<&str> =
-        nodes.iter().filter(serves).filter(|n| !n.spec.unschedulable).map(name).collect();
-    if ready.is_empty() {
-        ready = nodes.iter().filter(serves).map(name).collect();
-    }
+    let ready: Vec<&Node> = nodes.iter().filter(serves).collect();
     let assigns = is_leader(nodes, own);
+    let is_free = |address: &IpAddr| is_in(pool, address) && !machines.contains(address);
     let mut taken: BTreeMap<IpAddr, usize> = BTreeMap::new();
     for (i, service) in services.iter().enumerate().filter(|(_, s)| is_managed(s)) {
-        taken.extend(ingress(service).into_iter().filter(|a| is_in(pool, a)).map(|a| (a, i)));
+        taken.extend(ingress(service).into_iter().filter(is_free).map(|a| (a, i)));
     }
     let mut plan = LoadBalancerPlan::default();
     // Each address with its preferred nodes. An empty set means any node.
-    let mut addresses: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
+    let mut held: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
     for (i, service) in services.iter().enumerate() {
         let preferred = if is_local(service) { nodes_with_pods(service, slices) } else { BTreeSet::new() };
         let external = service.spec.external_ips.iter().filter_map(|a| a.parse::<IpAddr>().ok());
         let external = external.filter(|a| is_in(network, a) && !machines.contains(a));
-        addresses.extend(external.map(|a| (a, preferred.clone())));
+        held.extend(external.map(|a| (a, preferred.clone())));
         // Without a pool, the addresses belong to another load balancer, such as MetalLB.
         if pool.is_empty() || !is_managed(service) {
             continue;
@@ -82,7 +78,7 @@ pub fn plan(
         let has = ingress(service);
         let mut desired: Vec<IpAddr> = has.iter().copied().filter(|a| taken.get(a) == Some(&i)).collect();
         let requested = service.spec.load_balancer_ip.parse::<IpAddr>().ok();
-        let granted = requested.filter(|a| is_in(pool, a) && !taken.contains_key(a));
+        let granted = requested.filter(|a| is_free(a) && !taken.contains_key(a));
         desired.retain(|current| granted.is_none_or(|new| new.is_ipv4() != current.is_ipv4()));
         for family in &service.spec.ip_families {
             let v4 = family == "IPv4";
@@ -90,13 +86,13 @@ pub fn plan(
                 continue;
             }
             let ranges = pool.iter().filter(|range| range.addr().is_ipv4() == v4);
-            let free = granted.into_iter().chain(ranges.flat_map(IpNet::hosts));
+            let free = granted.into_iter().chain(ranges.flat_map(IpNet::hosts)).filter(is_free);
             if let Some(address) = free.into_iter().find(|a| a.is_ipv4() == v4 && !taken.contains_key(a)) {
                 taken.insert(address, i);
                 desired.push(address);
             }
         }
-        addresses.extend(desired.iter().filter(|a| has.contains(a)).map(|a| (*a, preferred.clone())));
+        held.extend(desired.iter().filter(|a| has.contains(a)).map(|a| (*a, preferred.clone())));
         if assigns && desired != has {
             let ObjectMeta { namespace, name, .. } = &service.metadata;
             let path = format!("/api/v1/namespaces/{namespace}/services/{name}/status");
@@ -106,14 +102,23 @@ pub fn plan(
         }
     }
     let if_owned = |(address, preferred): (IpAddr, BTreeSet<&str>)| {
-        let mut eligible: Vec<&str> = ready.iter().copied().filter(|n| preferred.contains(n)).collect();
-        if eligible.is_empty() {
-            eligible.clone_from(&ready);
-        }
+        let mut eligible = ready.clone();
+        eligible.retain(|node| addresses::is_on_link(node, &address));
+        // A cordoned node is about to stop, so move its addresses away if another node can take them.
+        prefer(&mut eligible, |node| !node.spec.unschedulable);
+        prefer(&mut eligible, |node| preferred.contains(name(node)));
+        let eligible = Vec::from_iter(eligible.into_iter().map(name));
         (owner(&eligible, &address) == Some(own.as_str())).then_some(address)
     };
-    plan.own = addresses.into_iter().filter_map(if_owned).collect();
+    plan.own = held.into_iter().filter_map(if_owned).collect();
     plan
+}
+
+/// Keeps only the nodes that pass a test, unless none does.
+fn prefer(nodes: &mut Vec<&Node>, test: impl Fn(&Node) -> bool) {
+    if nodes.iter().any(|node| test(node)) {
+        nodes.retain(|node| test(node));
+    }
 }
 
 /// Returns the Event that says why a Service does not get the address that it requests.
@@ -255,6 +260,28 @@ mod tests {
         nodes[0]["status"]["addresses"] = json!([{ "type": "InternalIP", "address": "10.88.0.2" }]);
         let services = [json!({ "spec": { "externalIPs": ["10.88.0.1", "10.88.0.2", "10.88.0.100"] } })];
         assert_eq!(plan_for(&services, &nodes, "node1").own, ["10.88.0.100".parse().unwrap()].into());
+    }
+
+    #[test]
+    fn services_cannot_take_addresses_that_only_annotations_list() {
+        let mut nodes = [node("node1", "True", true)];
+        nodes[0]["metadata"]["annotations"][addresses::OWN] = "10.88.0.2/24".into();
+        nodes[0]["metadata"]["annotations"][addresses::OTHERS] = "10.88.0.201,10.88.0.241".into();
+        let external = json!({ "spec": { "externalIPs": ["10.88.0.2", "10.88.0.201"] } });
+        let plan = plan_for(&[external, service("a", &["IPv4"], &["10.88.0.241"])], &nodes, "node1");
+        assert!(plan.own.is_empty(), "{plan:?}");
+        assert_eq!(ingress(&decode(&plan.assignments[0].1))[0].to_string(), "10.88.0.242");
+    }
+
+    #[test]
+    fn only_a_node_on_its_network_holds_an_address() {
+        let mut nodes = [node("node1", "True", true), node("node2", "True", false)];
+        nodes[0]["metadata"]["annotations"][addresses::OWN] = "10.77.0.2/24".into();
+        nodes[1]["metadata"]["annotations"][addresses::OWN] = "10.77.0.3/24,10.88.0.3/24".into();
+        nodes[1]["spec"]["unschedulable"] = true.into();
+        let services =
+            Vec::from_iter((241..247).map(|n| service("a", &["IPv4"], &[&format!("10.88.0.{n}")])));
+        assert_eq!(["node1", "node2"].map(|own| plan_for(&services, &nodes, own).own.len()), [0, 6]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //!
 //! [`plan`] computes the desired state from the cluster's Nodes, and [`PodNetworkState`] applies the differences.
 
+use super::{addresses, tunnel};
 use crate::{
     api::objects::Node,
     config::components::{self, ConfigFile, Context},
@@ -14,18 +15,19 @@ use std::{collections::BTreeSet, fmt::Write as _, fs, io, net::IpAddr, path::Pat
 use stead_core::NodeName;
 use stead_init::{
     handle::Handle,
-    sys::{command::run, files, reaper::Reaper},
+    sys::{command::run, files, reaper::Reaper, sysctl},
 };
 use stead_netlink::{Netlink, NetlinkError};
 use stead_os::chain;
 use stead_os::{CommandError, Program};
 use stead_spec::{
-    kubernetes::{API_PORT, KubernetesSpec, ProxyMode},
+    kubernetes::{API_PORT, KubernetesSpec, ProxyMode, TUNNEL_PORT},
     node::Route,
 };
 
 /// Path of the generated nftables ruleset.
 const RULES: &str = "/run/stead/pods.nft";
+const DEFAULT_MTU: u32 = 1500;
 /// Timeout for `nft`, which normally takes only milliseconds.
 const NFT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -48,20 +50,16 @@ pub struct PodNetworkPlan {
     /// Routes as pairs of destination and gateway. Routes to other nodes' pod CIDRs have a gateway; routes to the
     /// service CIDRs do not.
     pub routes: BTreeSet<(IpNet, Option<IpAddr>)>,
-    /// The addresses of all nodes. Traffic to them is not masqueraded, because they have routes to the pods.
+    /// The pod CIDRs of the nodes on other networks.
+    pub tunnelled: tunnel::Peers,
+    /// The addresses of the nodes that are not behind the tunnel. Traffic to them is not masqueraded, because they have
+    /// routes to the pods.
     pub nodes: BTreeSet<IpAddr>,
     /// Whether to write the CNI file, without which the kubelet starts only pods that use the node's network.
     pub admits_pods: bool,
 }
 
 impl PodNetworkPlan {
-    /// Drops routes whose gateway is outside `networks`. If `networks` is empty, all routes are kept, because the spec
-    /// lists no addresses for a DHCP interface.
-    pub fn retain_on_link(&mut self, networks: &[IpNet]) {
-        let is_on_link = |via: IpAddr| networks.is_empty() || networks.iter().any(|n| n.contains(&via));
-        self.routes.retain(|(_, via)| via.is_none_or(is_on_link));
-    }
-
     /// Adds routes to the service CIDRs, which a control plane needs to call webhooks. On a node without a default
     /// route, the packets would otherwise be rejected before kube-proxy can rewrite them.
     pub fn add_service_routes(&mut self, spec: &KubernetesSpec) {
@@ -71,18 +69,26 @@ impl PodNetworkPlan {
     }
 }
 
-/// Computes the plan from the cluster's Nodes.
-pub fn plan(nodes: &[Node], own: &NodeName) -> PodNetworkPlan {
+/// Computes the plan from the cluster's Nodes. `networks` has the prefixes of this node's cluster interface. If it is empty,
+/// all nodes count as neighbours, because the spec lists no addresses for a DHCP interface.
+pub fn plan(nodes: &[Node], own: &NodeName, networks: &[IpNet]) -> PodNetworkPlan {
+    let is_on_link = |address: &&IpAddr| networks.is_empty() || networks.iter().any(|n| n.contains(*address));
     let mut plan = PodNetworkPlan::default();
     for node in nodes {
         let ranges: Vec<IpNet> = node.spec.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
         let internal = node.status.addresses.iter().filter(|a| a.kind == "InternalIP");
         let addresses: Vec<IpAddr> = internal.filter_map(|a| a.address.parse().ok()).collect();
+        // Only a Stead node has the other end of a tunnel.
+        let has_tunnel = node.metadata.annotations.contains_key(addresses::OWN);
         if node.metadata.name == own.as_str() {
             plan.own = ranges;
+        } else if let Some(peer) = addresses.first().filter(|first| has_tunnel && !is_on_link(first)) {
+            plan.tunnelled.extend(ranges.into_iter().map(|range| (range, *peer)));
+            continue;
         } else {
-            let gateway =
-                |range: &IpNet| addresses.iter().find(|a| a.is_ipv4() == range.addr().is_ipv4()).copied();
+            let gateway = |range: &IpNet| {
+                addresses.iter().filter(is_on_link).find(|a| a.is_ipv4() == range.addr().is_ipv4()).copied()
+            };
             plan.routes.extend(ranges.iter().filter_map(|range| Some((*range, Some(gateway(range)?)))));
         }
         plan.nodes.extend(addresses);
@@ -104,8 +110,17 @@ fn rules(spec: &KubernetesSpec, plan: &PodNetworkPlan) -> String {
         let known = pods.chain(nodes).collect::<Vec<_>>().join(", ");
         let _ = writeln!(text, "    {family} saddr {own} {family} daddr != {{ {known} }} masquerade");
     }
-    text.push_str("  }\n}\n");
-    text
+    text.push_str("  }\n");
+    if !plan.tunnelled.is_empty() {
+        // With a packet of its own for a tunnel, a pod could claim any source address, and so bypass NetworkPolicies.
+        text.push_str("  chain prerouting {\n    type filter hook prerouting priority raw;\n");
+        for own in &plan.own {
+            let family = if own.addr().is_ipv4() { "ip" } else { "ip6" };
+            let _ = writeln!(text, "    {family} saddr {own} udp dport {TUNNEL_PORT} drop");
+        }
+        text.push_str("  }\n");
+    }
+    text + "}\n"
 }
 
 /// The pod network state that has been applied on this node.
@@ -148,18 +163,36 @@ impl PodNetworkState {
         if desired.routes != self.applied.routes {
             self.route(desired, link).await?;
         }
-        if desired.own != self.applied.own || desired.nodes != self.applied.nodes {
-            load_rules(RULES, &rules(context.spec, desired), handle.reaper()).await?;
+        let ruleset = rules(context.spec, desired);
+        if ruleset != rules(context.spec, &self.applied) {
+            load_rules(RULES, &ruleset, handle.reaper()).await?;
+        }
+        if desired.own != self.applied.own {
+            // The tunnel has addresses of the old CIDRs.
+            self.applied.tunnelled.clear();
+        }
+        if desired.tunnelled != self.applied.tunnelled {
+            // An IPv6 router does not fragment the tunnel's packets. Linux then learns the path's MTU, but by default ignores
+            // it when it forwards IPv4, so the pods would never hear of it.
+            let setting = sysctl::path("net.ipv4.ip_forward_use_pmtu");
+            fs::write(&setting, "1").map_err(|e| PodNetworkError::File(setting.display().to_string(), e))?;
+            let link_mtu = context.facts.mtu.get().copied().unwrap_or(DEFAULT_MTU);
+            let end = tunnel::End { address: context.address(), pod_ranges: &desired.own, link_mtu };
+            tunnel::update(&self.netlink()?, end, &self.applied.tunnelled, &desired.tunnelled).await?;
         }
         self.applied = desired.clone();
         Ok(())
     }
 
-    async fn route(&mut self, desired: &PodNetworkPlan, link: &str) -> Result<(), PodNetworkError> {
-        let netlink = match &self.netlink {
+    fn netlink(&mut self) -> Result<Netlink, NetlinkError> {
+        Ok(match &self.netlink {
             Some(netlink) => netlink.clone(),
             None => self.netlink.insert(Netlink::open()?).clone(),
-        };
+        })
+    }
+
+    async fn route(&mut self, desired: &PodNetworkPlan, link: &str) -> Result<(), PodNetworkError> {
+        let netlink = self.netlink()?;
         let links = netlink.links().await?;
         let index = links.iter().find(|l| l.name == link).map(|l| l.index);
         let index = index.ok_or_else(|| NetlinkError::no_link(link))?;
@@ -254,11 +287,29 @@ mod tests {
     }
 
     #[test]
+    fn only_stead_nodes_on_other_networks_are_behind_the_tunnel() {
+        let mut nodes = [1, 2, 3, 4].map(|n| node(&format!("node{n}"), n));
+        for stead in &mut nodes[..3] {
+            stead["metadata"]["annotations"] = json!({ addresses::OWN: "" });
+        }
+        nodes[2]["status"]["addresses"][0]["address"] = "10.89.0.3".into();
+        nodes[3]["status"]["addresses"][0]["address"] = "10.89.0.4".into();
+        let networks = ["10.88.0.1/24".parse().unwrap()];
+        let plan = plan(&nodes.each_ref().map(decode), &"node1".parse().unwrap(), &networks);
+        let tunnelled = Vec::from_iter(plan.tunnelled.iter().map(|(range, node)| format!("{range} {node}")));
+        assert_eq!(tunnelled, ["10.244.3.0/24 10.89.0.3", "fd99:244:0:3::/64 10.89.0.3"]);
+        assert_eq!(plan.routes, [("10.244.2.0/24".parse().unwrap(), "10.88.0.2".parse().ok())].into());
+        assert!(!plan.nodes.contains(&"10.89.0.3".parse().unwrap()), "its routers do not know the pods");
+    }
+
+    #[test]
     fn a_node_routes_to_every_other() {
         let mut nodes = [node("node1", 1), node("node2", 2), node("node3", 3)];
         // node3 has just registered and has no pod CIDR yet.
         nodes[2]["spec"] = json!({});
-        let mut plan = plan(&nodes.each_ref().map(decode), &NodeName::new("node1").unwrap());
+        let plan_on =
+            |networks: &[IpNet]| plan(&nodes.each_ref().map(decode), &"node1".parse().unwrap(), networks);
+        let mut plan = plan_on(&[]);
         assert_eq!(
             plan.own.iter().map(ToString::to_string).collect::<Vec<_>>(),
             ["10.244.1.0/24", "fd99:244:0:1::/64"]
@@ -266,10 +317,8 @@ mod tests {
         let routes: Vec<String> =
             plan.routes.iter().map(|(to, via)| format!("{to} via {}", via.unwrap())).collect();
         assert_eq!(routes, ["10.244.2.0/24 via 10.88.0.2", "fd99:244:0:2::/64 via fd88::2"]);
-        plan.retain_on_link(&[]);
-        assert_eq!(plan.routes.len(), 2);
-        plan.retain_on_link(&["10.88.0.1/24".parse().unwrap(), "fd89::1/64".parse().unwrap()]);
-        assert_eq!(plan.routes.len(), 1, "the IPv6 gateway is not on one of this node's networks");
+        let other = plan_on(&["10.88.0.1/24".parse().unwrap(), "fd89::1/64".parse().unwrap()]);
+        assert_eq!(other.routes.len(), 1, "the IPv6 gateway is not on one of this node's networks");
         assert_eq!(plan.nodes.len(), 6);
         let spec: KubernetesSpec = serde_json::from_value(json!({
             "control_plane": true, "addresses": [], "service_cidrs": ["10.96.0.0/16"],

@@ -125,7 +125,11 @@ impl Reconciler {
     /// A node that forms a cluster starts with the manifests of its spec. Other nodes wait for a request, because their
     /// spec may be older than what has been applied.
     pub fn new(handle: &Handle, role: EngineRole, manifests: &BTreeMap<String, String>) -> Self {
-        let initial = || ReconcileRequest { manifests: manifests.clone(), nodes: BTreeMap::new() };
+        let initial = || ReconcileRequest {
+            manifests: manifests.clone(),
+            nodes: BTreeMap::new(),
+            other_addresses: None,
+        };
         let request = (role == EngineRole::Init).then(initial);
         let state = State { request, warnings: Warnings::new(handle), is_complete: false };
         Self { state: Mutex::new(state), failed: Notify::new() }
@@ -197,6 +201,11 @@ impl Member {
         let before = Record::load(api).await?;
         let mut record = before.clone();
         nodes::apply(api, &request.nodes, &mut record.nodes, report).await;
+        if let Some(others) = &request.other_addresses
+            && let Err(error) = nodes::publish_other_addresses(api, &self.node, others).await
+        {
+            report.failures.push(api_failure("the addresses of the other machines", &error));
+        }
         self.apply_documents(&request.manifests, &mut record.documents, report).await;
         if record == before { Ok(()) } else { record.save(api).await }
     }

@@ -4,14 +4,17 @@
 //! kubectl is the usual way to open a node for pods. Labels and taints from other sources are never removed.
 
 use super::api_failure;
-use crate::api::{
-    client::{ApiClient, Patch},
-    drain,
-    objects::{self, Node},
+use crate::{
+    api::{
+        client::{ApiClient, ApiError, Patch},
+        drain,
+        objects::{self, List, Node},
+    },
+    network::addresses,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 use stead_core::NodeName;
 use stead_spec::{
     agent::{NodeSettings, ReconcileReport},
@@ -58,6 +61,23 @@ pub async fn apply(
             Err(e) => report.failures.push(api_failure(&subject, &e)),
         }
     }
+}
+
+/// Sets the annotation [`addresses::OTHERS`] on the Node `own`, and removes it from any other.
+pub async fn publish_other_addresses(
+    api: &ApiClient,
+    own: &NodeName,
+    others: &[IpAddr],
+) -> Result<(), ApiError> {
+    let nodes: List<Node> = api.get("/api/v1/nodes").await?;
+    for Node { metadata, .. } in nodes.items {
+        let desired = (metadata.name == own.as_str()).then(|| addresses::join(others));
+        if metadata.annotations.get(addresses::OTHERS) != desired.as_ref() {
+            let change = json!({ "metadata": { "annotations": { addresses::OTHERS: desired } } });
+            api.patch(&format!("/api/v1/nodes/{}", metadata.name), Patch::Merge, &change).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the merge patch for a Node, or `None` if it needs no change.

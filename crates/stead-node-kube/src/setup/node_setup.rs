@@ -105,7 +105,7 @@ impl Member {
     }
 
     fn read_mtu(&self) {
-        let Some(interface) = self.handle.spec().network.interfaces.first() else { return };
+        let Some(interface) = self.cluster_interface() else { return };
         let current =
             || fs::read_to_string(format!("/sys/class/net/{}/mtu", interface.name)).ok()?.trim().parse().ok();
         if let Some(mtu) = interface.mtu.map(u32::from).or_else(current) {

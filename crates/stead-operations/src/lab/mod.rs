@@ -1,10 +1,15 @@
-//! Traffic counters and packet traces for a cluster's links.
+//! Traffic counters, packet traces and test connections for a cluster's links.
 //!
 //! This module maps link names such as `node1:eth1` to host interfaces. `stead_network` captures the frames.
 
+pub mod connections;
+mod destination;
+mod paths;
 mod trace;
 
-pub use trace::{Hop, TracedPath, trace};
+pub use destination::{Destination, Endpoint};
+pub use paths::{Hop, TracedPath};
+pub use trace::{Trace, trace};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -154,4 +159,28 @@ pub fn traffic(lab: &Lab) -> Result<BTreeMap<String, (u64, u64)>, CaptureError> 
     let counters = capture::counters(&lab.netns)?;
     let counted = |wire: Wire| Some((wire.name, *counters.get(&wire.device)?));
     Ok(lab.wires().into_iter().filter_map(counted).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a lab with two routers, with all machines started.
+    pub(super) fn lab() -> Lab {
+        let yaml = "nodes: {node: 1, router: 2, tester: 1}\naddresses: ['10.1.{net}.{index}/24']\nnetworks:\n\
+                    - {name: lan}\n- {name: inside, nodes: [node, router]}\n- {name: outside, nodes: [router, tester]}\n";
+        let spec = ClusterSpec::from_yaml("c", &format!("name: demo\nimage: incus-node\n{yaml}"));
+        let topology = Topology::from_spec(&spec.unwrap()).unwrap();
+        let devices = topology.nodes.iter().map(|node| {
+            let names = node.nics.iter().map(|nic| Some(format!("{}-{}", node.name, nic.name)));
+            (node.name.clone(), names.collect())
+        });
+        Lab {
+            cluster: "demo".parse().unwrap(),
+            devices: devices.collect(),
+            topology,
+            dir: "/s".into(),
+            netns: "stead-demo".into(),
+        }
+    }
 }

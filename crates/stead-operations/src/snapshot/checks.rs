@@ -46,9 +46,10 @@ pub(super) fn read_intact(host: &Host, snapshot: &Snapshot) -> Result<Record, Cl
 /// Fails if another program listens on a port that `record` publishes. The cluster's current ports are its own.
 pub(super) async fn ports_are_free(layout: &Layout, record: &Record) -> Result<(), RequestError> {
     let current = Record::load(layout).ok().flatten().map(|current| current.spec.publish).unwrap_or_default();
-    for (n, address) in record.spec.publish.iter().map(|publish| publish.listen).enumerate() {
-        if current.iter().all(|own| own.listen.port() != address.port())
-            && port::probe(address, false).await.is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
+    for (n, publish) in record.spec.publish.iter().enumerate() {
+        let address = publish.listen;
+        if current.iter().all(|own| (own.listen.port(), own.udp) != (address.port(), publish.udp))
+            && port::probe(address, publish.udp).await.is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
         {
             let reason = format!("the snapshot publishes {address}, which is in use");
             return Err(RequestError::Key { key: format!("publish[{n}]"), reason });

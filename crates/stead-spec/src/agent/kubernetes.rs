@@ -31,6 +31,9 @@ pub struct ReconcileRequest {
     pub nodes: BTreeMap<NodeName, NodeSettings>,
     /// YAML manifests, keyed as in [`crate::kubernetes::KubernetesSpec::manifests`]. They may contain Secrets.
     pub manifests: BTreeMap<String, String>,
+    /// The addresses that Services must not take, such as those of routers. `None` leaves the last list in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_addresses: Option<Vec<std::net::IpAddr>>,
 }
 
 impl fmt::Debug for ReconcileRequest {

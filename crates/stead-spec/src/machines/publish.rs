@@ -14,6 +14,7 @@ pub struct Publish {
     pub node: NodeName,
     /// The target port on the node.
     pub port: u16,
+    pub udp: bool,
 }
 
 impl Publish {
@@ -32,11 +33,12 @@ impl std::str::FromStr for Publish {
     fn from_str(s: &str) -> Result<Self, ParseError> {
         let bad = |reason: &str| {
             ParseError(format!(
-                "invalid port forward {:?}: {reason}; expected HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT",
+                "invalid port forward {:?}: {reason}; expected HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT[/udp]",
                 s.chars().take(120).collect::<String>()
             ))
         };
-        let mut parts = s.rsplitn(3, ':');
+        let without_udp = s.strip_suffix("/udp");
+        let mut parts = without_udp.unwrap_or(s).rsplitn(3, ':');
         let (port, node, listen) = match (parts.next(), parts.next(), parts.next()) {
             (Some(p), Some(n), Some(l)) => (p, n, l),
             _ => return Err(bad("too few parts")),
@@ -45,12 +47,13 @@ impl std::str::FromStr for Publish {
             listen: listen.parse().map_err(|_| bad("invalid host address or port"))?,
             node: node.parse().map_err(|e| bad(&format!("{e}")))?,
             port: port.parse().ok().filter(|p| *p != 0).ok_or_else(|| bad("invalid node port"))?,
+            udp: without_udp.is_some(),
         })
     }
 }
 impl fmt::Display for Publish {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.listen, self.node, self.port)
+        write!(f, "{}:{}:{}{}", self.listen, self.node, self.port, if self.udp { "/udp" } else { "" })
     }
 }
 impl Serialize for Publish {
@@ -69,7 +72,7 @@ impl JsonSchema for Publish {
     }
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({ "type": "string",
-            "description": "A port forward, as HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT. Use `any` as the node to forward to \
+            "description": "A port forward, as HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT[/udp]. Use `any` as the node to forward to \
              any reachable node." })
     }
 }

@@ -58,7 +58,12 @@ pub fn render(status: &ClusterStatus, verbose: bool) -> String {
         let rows: Vec<Vec<String>> = status
             .published
             .iter()
-            .map(|p| vec![p.listen.to_string(), format!("{}:{}", p.node, p.port)])
+            .map(|p| {
+                vec![
+                    p.listen.to_string(),
+                    format!("{}:{}{}", p.node, p.port, if p.udp { "/udp" } else { "" }),
+                ]
+            })
             .collect();
         out.push('\n');
         out.push_str(&output::table(&["PUBLISHED", "TARGET"], &rows));
@@ -105,6 +110,7 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
     for node in &status.nodes {
         let engine = node.agent.as_ref().and_then(|a| a.engine.as_ref());
         let state = match (engine.map(|e| e.state), engine.and_then(|e| e.detail.as_ref())) {
+            _ if node.engine.part.is_none() => "-".to_owned(),
             (_, Some(reason)) => format!("NotReady: {reason}"),
             (Some(EngineState::Online), None) => "Ready".to_owned(),
             (Some(EngineState::Evacuated), None) => "Ready, cordoned".to_owned(),
@@ -112,7 +118,8 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
         };
         let part = match node.engine.part {
             Some(KubernetesRole::ControlPlane) => "control plane",
-            _ => "worker",
+            Some(KubernetesRole::Worker) => "worker",
+            None => "not a member",
         };
         nodes.push(vec![
             node.name.to_string(),

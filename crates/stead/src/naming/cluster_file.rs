@@ -136,6 +136,7 @@ pub(super) fn has_settings(mut file: ClusterSpec, record: &Record) -> bool {
     for (network, adapted) in file.networks.iter_mut().zip(&recorded.networks) {
         network.mtu = network.mtu.or(adapted.mtu);
     }
+    let _ = file.choose_engine_networks(record.engine, Some(recorded));
     if file != *recorded {
         let _ = file.remove_ipv6();
     }

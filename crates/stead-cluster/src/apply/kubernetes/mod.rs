@@ -68,7 +68,8 @@ pub(crate) async fn finish(
         )
         .await;
     }
-    let request = request(first, members);
+    let other_addresses = Some(Vec::from_iter(cluster.other_addresses()));
+    let request = ReconcileRequest { other_addresses, ..request(first, members) };
     let mut applied = Vec::new();
     // The manifests may contain the network plugin, so they come first. Some of them may in turn need running pods.
     let is_complete = reconcile(first, &request, false, &mut applied, events).await?;
@@ -91,6 +92,7 @@ fn request(control_plane: &Member<'_>, members: &[Member<'_>]) -> ReconcileReque
     ReconcileRequest {
         nodes: members.iter().map(|member| (member.name().clone(), settings(member.spec))).collect(),
         manifests: control_plane.spec.manifests.clone(),
+        other_addresses: None,
     }
 }
 

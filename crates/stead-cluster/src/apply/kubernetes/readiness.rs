@@ -30,8 +30,6 @@ struct Provided {
     /// Whether the file lists the manifests of a network plugin.
     plugin: bool,
     proxy: bool,
-    /// Whether all nodes are on one network. The built-in pod network does not connect several.
-    one_network: bool,
 }
 
 impl Provided {
@@ -49,10 +47,6 @@ impl Provided {
             ReadinessCheck::Dns if !self.proxy && (!self.plugin || waited >= PLUGIN_TIMEOUT) => Some(
                 "the cluster has no kube-proxy (`proxy: none`), so Services and DNS do not answer; install a \
                  replacement next, with kubectl or Helm",
-            ),
-            ReadinessCheck::Dns if !self.one_network && !self.plugin && waited >= STUCK_TIMEOUT => Some(
-                "cluster DNS does not answer on all nodes, because the built-in pod network does not connect nodes on \
-                 different networks; use a network plugin (`cni`)",
             ),
             _ => None,
         }
@@ -76,11 +70,9 @@ pub(super) async fn wait(
     cluster: &ClusterSpec,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let network = |member: &Member<'_>| member.desired.machine.nics.first().map(|nic| nic.bridge.clone());
     let provided = Provided {
         plugin: cluster.kubernetes.as_ref().is_some_and(|options| matches!(options.cni, Cni::Installed(_))),
         proxy: members.iter().all(|member| member.spec.proxy != ProxyMode::None),
-        one_network: members.windows(2).all(|pair| network(&pair[0]) == network(&pair[1])),
     };
     let timeout = members.iter().map(Member::timeout).max().unwrap_or_default();
     let began = Instant::now();
@@ -143,7 +135,7 @@ mod tests {
     #[test]
     fn only_what_the_file_leaves_to_the_user_is_excused() {
         let (now, late) = (Duration::ZERO, Duration::from_secs(3600));
-        let of = |plugin, proxy| Provided { plugin, proxy, one_network: true };
+        let of = |plugin, proxy| Provided { plugin, proxy };
         assert!(of(false, true).excuse(NetworkPlugin, now).unwrap().contains("cni: none"));
         assert!(of(false, false).excuse(Dns, now).unwrap().contains("proxy: none"));
         assert_eq!(of(true, true).excuse(NetworkPlugin, late), None);

@@ -97,6 +97,7 @@ pub(crate) async fn prepare(
     let stores = host.stores();
     let (digest, manifest) = stores.of(&spec.image)?.native_manifest(&spec.image)?;
     let engine = resolve_engine(&spec, &manifest)?;
+    choose_engine_networks(&mut spec, engine, old.as_ref(), events)?;
     let mut images = BTreeMap::new();
     let mut digests = vec![digest.clone()];
     let names: BTreeSet<_> = spec.resolve().into_iter().filter_map(|node| node.image).collect();
@@ -195,6 +196,19 @@ pub(crate) async fn prepare(
         downloads,
         backend_reason: is_chosen.then_some(choice.reason),
     })
+}
+
+pub(crate) fn choose_engine_networks(
+    spec: &mut ClusterSpec,
+    engine: EngineKind,
+    old: Option<&Record>,
+    events: &Events,
+) -> Result<(), RequestError> {
+    let old = old.filter(|old| old.engine == engine).map(|old| &old.spec);
+    let chosen = spec.choose_engine_networks(engine, old);
+    let warning = chosen.map_err(|stead_core::KeyError { key, reason }| RequestError::Key { key, reason })?;
+    warning.into_iter().for_each(|text| events.warning(text));
+    Ok(())
 }
 
 /// Fails if namespace nodes use bonds or VLANs and the host kernel does not support them.

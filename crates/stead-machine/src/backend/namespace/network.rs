@@ -94,7 +94,7 @@ impl Network {
         for published in ports {
             let PublishArg { listen, port, .. } = *published;
             let target = PublishTarget {
-                publish: Publish { listen, node: node.clone(), port },
+                publish: Publish { listen, node: node.clone(), port, udp: false },
                 target: (Ipv4Addr::LOCALHOST, port).into(),
                 others: Vec::new(),
                 identity: None,

@@ -142,7 +142,7 @@ impl Member {
         };
         let ranges = async {
             loop {
-                let own = pod_network::plan(&nodes.borrow_and_update(), &self.node).own;
+                let own = pod_network::plan(&nodes.borrow_and_update(), &self.node, &[]).own;
                 if !own.is_empty() {
                     state.send_if_modified(|s| update(&mut s.own_ranges, own));
                 }

@@ -21,10 +21,14 @@ use stead_core::{ParseError, text::Scalar};
 pub const PROXY_HEALTH_PORT: u16 = 10256;
 /// The port on which a node serves the cluster's container registry.
 pub const REGISTRY_PORT: u16 = 5000;
+/// The device through which the built-in pod network reaches nodes on other networks. It exists only if there are any.
+pub const TUNNEL: &str = "stead-vxlan";
+/// The UDP port of that tunnel. It differs from the usual ports of VXLAN, so that pods can use those.
+pub const TUNNEL_PORT: u16 = 8476;
 /// The Debian package that provides the container registry.
 pub const REGISTRY_PACKAGE: &str = "docker-registry";
-/// The cluster's DNS domain for Services.
-pub const DOMAIN: &str = "cluster.local";
+/// The DNS domain of Services, unless the cluster has its own.
+pub const DEFAULT_DOMAIN: &str = "cluster.local";
 
 /// A node's Kubernetes configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -43,10 +47,13 @@ pub struct KubernetesSpec {
     /// The Service CIDRs, in the same family order as `addresses`.
     #[schemars(with = "Vec<String>")]
     pub service_cidrs: Vec<IpNet>,
-    /// Address ranges within the first network for Services of type LoadBalancer. If empty, no addresses are assigned.
+    /// Address ranges for Services of type LoadBalancer. If empty, no addresses are assigned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<String>")]
     pub load_balancer_cidrs: Vec<IpNet>,
+    /// The DNS domain of Services. Defaults to `cluster.local`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
     /// Additional DNS names and IP addresses to include in the API server's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
@@ -87,6 +94,10 @@ pub struct KubernetesSpec {
 }
 
 impl KubernetesSpec {
+    pub fn domain(&self) -> &str {
+        self.domain.as_deref().unwrap_or(DEFAULT_DOMAIN)
+    }
+
     /// Returns whether the node filters its pods' traffic. Only the built-in pod network does.
     pub fn enforces_network_policies(&self) -> bool {
         self.pod_network == PodNetwork::Bridge && self.network_policy != Some(false)

@@ -10,7 +10,7 @@ use stead_core::ClusterName;
 
 /// Print a `kubeadm join` command that adds an external machine as a worker.
 ///
-/// The machine must be able to reach the cluster's first network, and needs a container runtime, kubelet and kubeadm.
+/// The machine must be able to reach the cluster's network, and needs a container runtime, kubelet and kubeadm.
 /// The token is valid for one day.
 #[derive(Debug, Args)]
 pub struct Token {

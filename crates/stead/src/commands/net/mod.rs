@@ -1,6 +1,7 @@
 //! `stead net`: commands for the links between a cluster's nodes, the host's firewall, and standalone switches.
 
 mod capture;
+mod connect;
 mod fault;
 mod firewall;
 mod graph;
@@ -21,7 +22,7 @@ use stead_network::faults::{WireState, WiresState};
 use stead_operations::lab::Lab;
 
 command_group! {
-    /// Draw topologies, capture and trace packets, and manage links, firewalls and switches.
+    /// Draw, trace and test networks, and manage links, firewalls and switches.
     ///
     /// Refer to a link by its name in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`,
     /// `node1:lan`).
@@ -29,6 +30,7 @@ command_group! {
         Graph(graph::Graph),
         Capture(capture::Capture),
         Trace(trace::Trace),
+        Connect(connect::Connect),
         Status(status::Status),
         Fault(fault::Fault),
         Partition(partition::Partition),

@@ -185,7 +185,10 @@ fn a_flat_network_fits_in_a_window() {
 #[test]
 fn the_examples_are_readable() {
     for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/labs")).unwrap() {
-        readable(&parse(&fs::read_to_string(file.unwrap().path()).unwrap()));
+        let path = file.unwrap().path();
+        if path.is_file() {
+            readable(&parse(&fs::read_to_string(path).unwrap()));
+        }
     }
 }
 

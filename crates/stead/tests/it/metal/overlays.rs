@@ -13,16 +13,22 @@ const SECRET: &str = "made-up-key";
 fn overlays_are_sent_only_to_the_node_and_over_tls() {
     let w = World::new(&["base"]);
     let lan = Lan::new("t-overlay");
-    for (overlay, name, text) in
-        [("lower", "keyring", "old"), ("lower", "other", "kept"), ("upper", "keyring", SECRET)]
-    {
+    for (overlay, name, text) in [
+        ("lower", "keyring", "old"),
+        ("lower", "other", "kept"),
+        ("upper", "keyring", SECRET),
+        ("two", "other", "foreign"),
+    ] {
         fs::create_dir_all(w.state.join(overlay).join("etc")).unwrap();
         fs::write(w.state.join(overlay).join("etc").join(name), text).unwrap();
     }
+    // The upper overlay is the node's own. The second machine never boots.
+    let rack = RACK
+        .replace("}]", ", overlays: [./upper]}, {name: two, mac: '52:54:00:00:00:02', overlays: [./two]}]");
     let serve = |more: &str| {
         let yaml = format!(
-            "name: t-overlay\n{RACK}machine: {{backend: metal, persistent_root: true, disks: [{{name: data, size: 1GiB, role: data}}]}}\n\
-             overlays: [./lower, ./upper]\nnetworks: [{{name: lan, ipv4: 10.99.0.0/24}}]\n{more}"
+            "name: t-overlay\n{rack}machine: {{backend: metal, persistent_root: true, disks: [{{name: data, size: 1GiB, role: data}}]}}\n\
+             overlays: [./lower]\nnetworks: [{{name: lan, ipv4: 10.99.0.0/24}}]\n{more}"
         );
         let file = w.file("t-overlay", &yaml);
         let serve = ["cluster", "serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS];
