@@ -90,6 +90,23 @@ impl Experiment {
         self.cluster.spec.engine_kind().is_some_and(|engine| !engine.is_none())
     }
 
+    /// Returns the networks whose links a random fault of a node's traffic must hit. In a lab with routers, those are all that
+    /// the node is on, because the engine and the services may use any. `node` can also be a target, which stands for any member.
+    pub(crate) fn data_networks(&self, node: &str) -> Vec<&str> {
+        let nodes = &self.topology.nodes;
+        let spec = &self.cluster.spec;
+        let is_lab =
+            nodes.iter().any(|node| node.forwards) || spec.networks.iter().any(|network| network.engine);
+        let candidates = match self.topology.node(node) {
+            Some(node) => vec![node.name.clone()],
+            None => spec.resolve().into_iter().filter(|node| node.is_member).map(|node| node.name).collect(),
+        };
+        let own = nodes.iter().filter(|node| candidates.contains(&node.name)).flat_map(|node| &node.nics);
+        let own = Vec::from_iter(own.filter(|nic| nic.is_physical()).map(|nic| nic.network.as_str()));
+        let all = self.topology.networks.iter().take(if is_lab { usize::MAX } else { 1 });
+        all.map(|network| network.name.as_str()).filter(|name| own.contains(name)).collect()
+    }
+
     /// Returns the history of a run that has not started.
     pub(crate) fn new_history(&self, seed: u64) -> History {
         let spec = &self.cluster.spec;

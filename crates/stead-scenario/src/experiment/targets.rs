@@ -116,7 +116,7 @@ impl Experiment {
                 return pods.map(|process| Action::Process { nodes: Vec::new(), process, effect }).collect();
             }
             Action::PodTraffic { pod, effect } => return self.expand_pods(pod, effect, located),
-            Action::Link { link, effect } => return expand_link(link, effect, located),
+            Action::Link { link, effect } => return self.expand_link(link, effect, located),
             Action::Nodes { nodes, .. }
             | Action::Disk { nodes, .. }
             | Action::File { nodes, .. }
@@ -133,10 +133,44 @@ impl Experiment {
         vec![action]
     }
 
+    /// Returns a fault for each pair of a node and a peer that the names stand for.
+    fn expand_link(&self, link: &LinkName, effect: &LinkEffect, located: &Located) -> Vec<Action> {
+        let links = match link {
+            LinkName::End { node, interface } => {
+                let mut nodes = replace_targets(std::slice::from_ref(node), located);
+                if located.contains_key(node)
+                    && self.topology.networks.iter().any(|network| network.name == *interface)
+                {
+                    // The nodes of a target may be in different racks.
+                    nodes.retain(|node| {
+                        self.topology.node(node.as_str()).is_some_and(|n| n.nic_on(interface).is_some())
+                    });
+                }
+                nodes.into_iter().map(|node| LinkName::End { node, interface: interface.clone() }).collect()
+            }
+            LinkName::Whole(_) => vec![link.clone()],
+        };
+        let effects = match *effect {
+            LinkEffect::Filter { port, peer: Some(ref peer), one_way } => {
+                let peers = replace_targets(std::slice::from_ref(peer), located);
+                peers.into_iter().map(|peer| LinkEffect::Filter { port, peer: Some(peer), one_way }).collect()
+            }
+            LinkEffect::Filter { peer: None, .. } | LinkEffect::Impair(_) => vec![effect.clone()],
+        };
+        let mut actions = Vec::new();
+        for link in &links {
+            for effect in &effects {
+                actions.push(Action::Link { link: link.clone(), effect: effect.clone() });
+            }
+        }
+        actions
+    }
+
     /// Adds the clients that a partition does not name to all its groups. Like this host, they then see both sides.
     fn connect_clients(&self, groups: &mut Vec<Vec<NodeName>>) {
         let listed: Vec<NodeName> = groups.iter().flatten().flat_map(|name| self.select(name)).collect();
-        let names = self.topology.nodes.iter().map(|node| node.name.clone());
+        // A router must stay unlisted to carry the packets within each group.
+        let names = self.topology.nodes.iter().filter(|node| !node.forwards).map(|node| node.name.clone());
         let unlisted = names.filter(|node| !listed.contains(node));
         let all_clients = self.clients();
         let (clients, rest): (Vec<NodeName>, Vec<NodeName>) =
@@ -164,29 +198,4 @@ fn replace_targets(names: &[NodeName], located: &Located) -> Vec<NodeName> {
         }
     }
     replaced
-}
-
-/// Returns a fault for each pair of a node and a peer that the names stand for.
-fn expand_link(link: &LinkName, effect: &LinkEffect, located: &Located) -> Vec<Action> {
-    let links = match link {
-        LinkName::End { node, interface } => {
-            let nodes = replace_targets(std::slice::from_ref(node), located);
-            nodes.into_iter().map(|node| LinkName::End { node, interface: interface.clone() }).collect()
-        }
-        LinkName::Whole(_) => vec![link.clone()],
-    };
-    let effects = match *effect {
-        LinkEffect::Filter { port, peer: Some(ref peer), one_way } => {
-            let peers = replace_targets(std::slice::from_ref(peer), located);
-            peers.into_iter().map(|peer| LinkEffect::Filter { port, peer: Some(peer), one_way }).collect()
-        }
-        LinkEffect::Filter { peer: None, .. } | LinkEffect::Impair(_) => vec![effect.clone()],
-    };
-    let mut actions = Vec::new();
-    for link in &links {
-        for effect in &effects {
-            actions.push(Action::Link { link: link.clone(), effect: effect.clone() });
-        }
-    }
-    actions
 }

@@ -78,7 +78,7 @@ pub struct Command {
     pub node: Option<NodeName>,
 }
 
-/// A source of operations. Set exactly one of `http`, `tcp`, `probe` and `run`.
+/// A source of operations. Set exactly one of `http`, `tcp`, `connect`, `probe` and `run`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Workload {
@@ -88,6 +88,17 @@ pub struct Workload {
     /// A node or IP address and a port to connect to ten times per second, such as `node1:5432`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tcp: Option<String>,
+    /// A destination to which `node` opens ten connections per second, as `stead net connect` does, such as `service/web` or
+    /// `10.0.0.2:80`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connect: Option<String>,
+    /// For `connect`: also keep this many connections open, and replace each one that breaks. The report counts them for each
+    /// fault.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<u32>,
+    /// For `connect`: use UDP instead of TCP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub udp: bool,
     /// A node on which to repeat the `ready` commands of the cluster file's services, and to connect to `ports`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<NodeName>,
@@ -100,7 +111,7 @@ pub struct Workload {
     /// A shell command that prints its operations as JSON lines until it gets SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<String>,
-    /// The node for `run`. Defaults to this host.
+    /// The node for `run` or `connect`. For `run`, it defaults to this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeName>,
     /// Checks of data or availability that judge only this workload.
@@ -204,8 +215,11 @@ impl Workload {
         if let Some(node) = &self.probe {
             return format!("the probe of {node}");
         }
-        let source =
-            [&self.http, &self.tcp, &self.run].into_iter().flatten().next().map_or("", String::as_str);
+        let source = [&self.http, &self.tcp, &self.connect, &self.run]
+            .into_iter()
+            .flatten()
+            .next()
+            .map_or("", String::as_str);
         text::excerpt(&Vec::from_iter(source.split_whitespace()).join(" "), MAX_NAME_BYTES)
     }
 

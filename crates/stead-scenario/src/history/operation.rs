@@ -76,6 +76,9 @@ impl Outcome {
 }
 
 impl Operation {
+    /// The extra key that marks the failure of a connection that had been working.
+    pub(crate) const BROKEN: &str = "broken";
+
     pub fn action(&self) -> Action<'_> {
         match self.f.as_str() {
             "read" => Action::Read(&self.value),

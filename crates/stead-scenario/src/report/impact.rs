@@ -2,7 +2,7 @@
 
 use crate::{
     checks::{proof, seconds},
-    history::{History, InjectedFault},
+    history::{History, InjectedFault, Operation},
 };
 use serde::Serialize;
 use std::ops::Range;
@@ -17,6 +17,9 @@ pub struct FaultReport {
     pub end_us: u64,
     pub operations: usize,
     pub errors: usize,
+    /// How many of the errors are held connections that broke.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub broken_connections: usize,
     /// The time from the start of the first error to the end of the last.
     pub errors_for_us: u64,
     /// Whether the system was answering when the fault began.
@@ -41,6 +44,10 @@ impl FaultReport {
                 start_us: fault.start_us,
                 end_us: fault.end_us,
                 operations: operations.len(),
+                broken_connections: errors
+                    .clone()
+                    .filter(|error| error.extra.contains_key(Operation::BROKEN))
+                    .count(),
                 errors: errors.count(),
                 errors_for_us: last_us.zip(first_us).map_or(0, |(last_us, first_us)| last_us - first_us),
                 hit_working_system,
@@ -56,13 +63,20 @@ impl FaultReport {
 
     pub(super) fn impact(&self) -> String {
         let Self { errors, operations, .. } = self;
-        let impact = match errors {
+        let mut impact = match errors {
             _ if *operations == 0 => "no operation ran".to_owned(),
             0 => format!("none of {operations} operations failed"),
             _ => format!("{errors} of {operations} operations failed, for {}", seconds(self.errors_for_us)),
         };
+        if self.broken_connections > 0 {
+            impact += &format!("; {} of the held connections broke", self.broken_connections);
+        }
         if self.hit_working_system { impact } else { impact + "; the system was not working before it" }
     }
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
 }
 
 /// Returns the time of a fault, and the time after it in which no other fault is active. Faults that overlap share their errors.

@@ -3,6 +3,7 @@
 
 pub(crate) mod clusters;
 mod command;
+mod connections;
 mod early_failure;
 mod faults;
 mod journal;

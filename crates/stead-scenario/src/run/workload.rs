@@ -1,7 +1,9 @@
 //! Runs one workload until the run ends, and records its operations.
 
 use super::{
-    Journal, Shell, node_probe,
+    Journal, Shell,
+    connections::{self, ConnectError},
+    node_probe,
     probe::{self, ProbeLog},
     process::ProcessError,
     quote::{self, Quote},
@@ -31,6 +33,8 @@ enum WorkloadError {
     Process(#[from] ProcessError),
     #[error(transparent)]
     Record(#[from] RecordError),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
     #[error("{error}, in the line {line}")]
     InvalidLine { error: RecordError, line: String },
     #[error("it printed a line of more than {} MiB", MAX_LINE_BYTES >> 20)]
@@ -64,6 +68,8 @@ async fn try_run(
         probe::run(shell.netns(), &endpoint, workload.timeout, log, stop).await?;
     } else if let Some(node) = &workload.probe {
         node_probe::run(shell, workload, node, log, stop).await?;
+    } else if let (Some(from), Some(Ok(to))) = (&workload.node, workload.connect.as_deref().map(str::parse)) {
+        connections::run(shell, index, (from, &to), journal, stop).await?;
     } else {
         return Err(WorkloadError::Undefined);
     }

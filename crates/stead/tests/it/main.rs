@@ -5,6 +5,7 @@ mod cli;
 mod client;
 mod cluster;
 mod common;
+mod connections;
 mod create;
 mod devices;
 mod docs;

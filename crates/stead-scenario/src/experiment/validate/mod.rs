@@ -10,6 +10,8 @@ use crate::{
 use faults::{check_faults, check_random};
 use stead_cluster_file::FaultRule;
 use stead_core::KeyError;
+use stead_operations::lab::Destination;
+use stead_spec::connections::MAX_OPEN;
 use stead_spec::{
     faults::{Process, Time},
     recipe::Readiness,
@@ -133,10 +135,12 @@ fn check_workloads(experiment: &Experiment) -> Checked {
     require(!workloads.is_empty(), "workload", "add a probe or a program, or nothing observes the faults")?;
     for (index, workload) in workloads.iter().enumerate() {
         let key = format!("workload[{index}]");
-        let sources = [&workload.http, &workload.tcp, &workload.run].into_iter().flatten().count();
+        let sources =
+            [&workload.http, &workload.tcp, &workload.connect, &workload.run].into_iter().flatten().count();
         let sources = sources + usize::from(workload.probe.is_some());
-        require(sources == 1, &key, "set exactly one of `http`, `tcp`, `probe` and `run`")?;
+        require(sources == 1, &key, "set exactly one of `http`, `tcp`, `connect`, `probe` and `run`")?;
         check_node_probe(experiment, &key, workload)?;
+        check_connect(experiment, &key, workload)?;
         check_time(&format!("{key}.timeout"), workload.timeout)?;
         check_checks_of_workload(&format!("{key}.checks"), &workload.checks, workload.run.is_some())?;
         match workload.command() {
@@ -144,15 +148,35 @@ fn check_workloads(experiment: &Experiment) -> Checked {
                 require(
                     workload.timeout.is_none(),
                     format!("{key}.timeout"),
-                    "requires `http`, `tcp` or `probe`",
+                    "requires `http`, `tcp`, `connect` or `probe`",
                 )?;
                 check_command(experiment, &key, &command)?;
             }
+            None if workload.connect.is_some() => {}
             None => require(workload.node.is_none(), format!("{key}.node"), "a probe runs on this host")?,
         }
         experiment.endpoint(workload).map_err(|reason| KeyError { key, reason })?;
     }
     Ok(())
+}
+
+fn check_connect(experiment: &Experiment, key: &str, workload: &Workload) -> Checked {
+    let Some(text) = &workload.connect else {
+        require(workload.hold.is_none(), format!("{key}.hold"), "requires `connect`")?;
+        return require(!workload.udp, format!("{key}.udp"), "requires `connect`");
+    };
+    let own = format!("{key}.connect");
+    let to = text.parse::<Destination>().map_err(|error| KeyError::new(&own, error.to_string()))?;
+    require(to.may_have_port(), &own, "needs a port, as in node1:8080")?;
+    require(workload.node.is_some(), &own, "needs `node`, from which to connect")?;
+    for (key, node) in
+        [(own, to.node()), (format!("{key}.node"), workload.node.as_ref().map(|node| node.as_str()))]
+    {
+        let unknown = node.filter(|node| experiment.topology.node(node).is_none());
+        require(unknown.is_none(), key, format!("node {} not found", unknown.unwrap_or_default()))?;
+    }
+    let reason = format!("must be at most {MAX_OPEN}");
+    require(workload.hold.is_none_or(|count| count <= MAX_OPEN), format!("{key}.hold"), reason)
 }
 
 fn check_node_probe(experiment: &Experiment, key: &str, workload: &Workload) -> Checked {
@@ -313,6 +337,10 @@ mod tests {
             ("workload: [{http: 'https://node1/'}]", "workload[0]", "http://"),
             ("workload: [{run: x, tcp: 'node1:1'}]", "workload[0]", "exactly one"),
             ("workload: [{run: x, timeout: 1s}]", "workload[0].timeout", "requires"),
+            ("workload: [{connect: 'node1:80'}]", "workload[0].connect", "needs `node`"),
+            ("workload: [{connect: node1, node: node2}]", "workload[0].connect", "needs a port"),
+            ("workload: [{connect: 'db:80', node: node2}]", "workload[0].connect", "not found"),
+            ("workload: [{tcp: 'node1:80', hold: 1}]", "workload[0].hold", "requires"),
             ("workload: [{probe: node1}]", "workload[0].probe", "needs `ports`"),
             ("workload: [{probe: db, ports: [1]}]", "workload[0].probe", "not found"),
             ("workload: [{run: x, ports: [1]}]", "workload[0].ports", "requires"),

@@ -231,8 +231,10 @@ impl Choice<'_> {
     }
 
     fn links(&self, rule: FaultRule) -> Vec<FaultRule> {
-        let network = self.experiment.topology.networks.first().map_or("", |network| &network.name);
-        let links = self.victims.iter().map(|node| format!("{node}:{network}"));
+        let networks = |node: &str| self.experiment.data_networks(node);
+        let links = self.victims.iter().flat_map(|node| {
+            networks(node.as_str()).into_iter().map(move |network| format!("{node}:{network}"))
+        });
         links.map(|link| self.window.lasting(FaultRule { link: Some(link), ..rule.clone() })).collect()
     }
 
