@@ -242,10 +242,12 @@ fn rootless_vms_are_copied_and_reset() {
         assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
         output.stdout
     };
-    // Root's own images are private.
+    // Root's own images are private, so the user imports this one into a store of their own.
     let archive = w.state.join("t-vsnap.tar");
     w.ok(&["image", "save", "t-vsnap", "-o", archive.to_str().unwrap()]);
     fs::set_permissions(&archive, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
+    w.ok(&["image", "rm", "t-vsnap"]);
+    fs::remove_file(w.state.join("images")).unwrap();
     ok(&["image", "import", archive.to_str().unwrap()]);
     let append = |cluster, text: &str| {
         ok(&[
@@ -272,7 +274,6 @@ fn rootless_vms_are_copied_and_reset() {
         ok(&["down", cluster]);
         w.assert_nothing_left(cluster);
     }
-    w.ok(&["image", "rm", "t-vsnap"]);
 }
 
 #[stead_test(engine)]

@@ -4,6 +4,7 @@ pub mod client;
 mod crio;
 mod faults;
 mod health;
+mod labs;
 mod node;
 mod operators;
 mod outages;

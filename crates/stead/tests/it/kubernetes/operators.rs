@@ -49,6 +49,11 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
         |options: &str| w.ok(&Vec::from_iter(["fault", CLUSTER].into_iter().chain(options.split(' '))));
     let heal = || w.ok(&["heal", CLUSTER]);
     let in_pod = |pod: &str, script: &str| kube.run(&["exec", pod, "--", "sh", "-c", script]);
+    // The kubelet then starts a new sandbox, which has a new address.
+    let stop_sandbox = |pod: &str, node: &str| {
+        let stop = r#"crictl stopp $(crictl pods --quiet --state ready --name "^$0\$")"#;
+        w.exec(CLUSTER, node, &["sh", "-c", stop, pod]);
+    };
     let works = |pod: &str, script: &str| in_pod(pod, script).code == 0;
     for (pod, node) in [("a", "node1"), ("b", "node2"), ("c", "node2")] {
         run_pod(&kube, pod, "localhost/toolbox:1", node);
@@ -99,9 +104,9 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
             in_pod(pod, "ip -4 -o address show eth0").stdout.split_whitespace().nth(3).map(str::to_owned)
         };
         fault("--pod c --down --peer-pod a");
-        for pod in ["a", "c"] {
+        for (pod, node) in [("a", "node1"), ("c", "node2")] {
             let old = address(pod);
-            fault(&format!("--pod {pod} --kill"));
+            stop_sandbox(pod, node);
             eventually("a new address", || address(pod).is_some_and(|new| Some(new) != old));
         }
         let ping = format!("ping -c 1 -W 2 {}", address("c").unwrap().split('/').next().unwrap());
@@ -118,12 +123,12 @@ fn pods_have_faults_and_return_after_resets_and_losses() {
         let pinged = in_pod("a", &pings[0].replace("-c 1", "-c 50 -i 0.2")).stdout;
         assert!(pinged.contains(" 0% packet loss") && pinged.contains("time=20"), "{pinged}");
     });
-    parts.run("a delay and a cut from the API server add up, and outlast a kill", || {
+    parts.run("a delay and a cut from the API server add up, and outlast the sandbox", || {
         fault("--pod a --delay 200ms");
         fault("--pod a --down --api-server");
         assert!(pings.iter().all(|ping| round_trip_ms(ping) >= Some(400.0)));
         assert!(!works("a", REACH_API) && works("c", REACH_API));
-        fault("--pod a --kill");
+        stop_sandbox("a", "node1");
         eventually("the delay of the new sandbox", || round_trip_ms(&pings[0]) >= Some(400.0));
         assert!(!works("a", REACH_API));
         heal();
