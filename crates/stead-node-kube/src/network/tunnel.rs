@@ -39,7 +39,7 @@ fn mtu(end: End<'_>) -> u32 {
     end.link_mtu.saturating_sub(if end.address.is_ipv4() { 50 } else { 70 }).max(MIN_MTU)
 }
 
-/// Changes the tunnel from `old` to `new`. Without `old` peers, the device is created anew.
+/// Changes the tunnel from `old` to `new`. Without `old` peers, the device is recreated.
 pub async fn update(netlink: &Netlink, end: End<'_>, old: &Peers, new: &Peers) -> Result<(), NetlinkError> {
     if new.is_empty() {
         return netlink.delete(TUNNEL).await;

@@ -1,4 +1,4 @@
-//! How a node tells its disks apart.
+//! How a node identifies its disks.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
