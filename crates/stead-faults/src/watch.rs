@@ -68,11 +68,11 @@ fn run(host: &Host, name: &ClusterName) -> io::Result<()> {
 
 async fn follow_pods(cluster: &Cluster) -> io::Result<()> {
     let layout = &cluster.layout;
-    let mut partitions = pods::Partitions::default();
     loop {
-        let is_needed = partitions.need_refresh(layout);
+        let is_needed = pods::need_refresh(layout);
         if is_needed && let Ok(_controller) = Controller::open(layout).await {
-            partitions.refresh(layout).await;
+            // What cannot be recorded is repeated in the next round.
+            let _ = pods::refresh(layout).await;
         }
         tokio::time::sleep(if is_needed { PEER_INTERVAL } else { IDLE_INTERVAL }).await;
     }

@@ -120,6 +120,9 @@ impl Controller {
             let mut steps = plan::plan(list, time_us.max(now_us()), |node| Seen::read(&layout, node));
             steps.retain(is_selected);
             for step in &steps {
+                if step.injects() {
+                    super::pods::record_recipients(&layout, list, &step.entry.fault);
+                }
                 if let Some(entry) = list.get_mut(step.entry.id) {
                     record_intent(&layout, entry, step.action);
                 }

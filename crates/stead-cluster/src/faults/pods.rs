@@ -5,13 +5,10 @@ use crate::{
     ClusterError, Layout,
     access::remote,
     error::FaultProblem,
-    state::faults::{Entry, Seen, Stage, now_us, stopping_fault},
+    state::faults::{Entry, FaultList, Seen, Stage, now_us, stopping_fault},
 };
 use futures_util::future::join_all;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 use stead_core::NodeName;
 use stead_spec::{
     agent::{FaultOutcome, FaultRequest, PodRule, TrafficEffect},
@@ -66,7 +63,7 @@ fn partition_name(fault: &Fault) -> Option<String> {
     }
 }
 
-/// Undoes a partition on the nodes that have neither pod. [`Partitions::refresh`] repeats this for those that do not answer.
+/// Undoes a partition on the nodes that have neither pod. [`refresh`] repeats this for those that do not answer.
 pub(crate) async fn undo_elsewhere(layout: &Layout, entry: &Entry) {
     let Some(message) = partition_name(&entry.fault).map(removal) else { return };
     let is_holder = |node| entry.applied.as_ref().is_some_and(|applied| applied.boots.contains_key(node));
@@ -76,43 +73,42 @@ pub(crate) async fn undo_elsewhere(layout: &Layout, entry: &Entry) {
         timeout(REFRESH_TIMEOUT, join_all(others.map(|node| request(layout, node, &message, None)))).await;
 }
 
-/// Keeps the nodes' rules for pod partitions current.
-#[derive(Debug, Default)]
-pub struct Partitions {
-    /// The nodes that may still have rules, by the partition's name.
-    sent: BTreeMap<String, Vec<NodeName>>,
+/// Records that every node may get rules, if the fault is a partition of two pods. Call this before injecting it.
+pub(super) fn record_recipients(layout: &Layout, list: &mut FaultList, fault: &Fault) {
+    if let Some(name) = partition_name(fault) {
+        list.separated.insert(name, layout.existing_nodes().unwrap_or_default());
+    }
 }
 
-impl Partitions {
-    pub fn need_refresh(&self, layout: &Layout) -> bool {
-        !self.sent.is_empty()
-            || store::read(layout).entries.iter().any(|e| partition_name(&e.fault).is_some())
-    }
+pub fn need_refresh(layout: &Layout) -> bool {
+    let list = store::read(layout);
+    !list.separated.is_empty() || list.entries.iter().any(|entry| partition_name(&entry.fault).is_some())
+}
 
-    /// Sends the current addresses of separated pods, because a pod gets a new one when it starts again. Removes the
-    /// rules of partitions that have ended, as one does without an undo when a pod's node boots. The caller must have the
-    /// controller, so that no fault is injected or undone meanwhile.
-    pub async fn refresh(&mut self, layout: &Layout) {
-        let mut current = BTreeSet::new();
-        for entry in store::read(layout).entries {
-            let (Some(name), Some(applied)) = (partition_name(&entry.fault), &entry.applied) else {
-                continue;
-            };
-            self.sent.insert(name.clone(), layout.existing_nodes().unwrap_or_default());
-            if entry.has_ended(|node| Seen::read(layout, node)) {
-                continue;
-            }
-            current.insert(name);
-            if applied.stage == Stage::InEffect && entry.wanted(now_us()) == Some(applied.start_us) {
-                let _ = timeout(REFRESH_TIMEOUT, resend(layout, &entry.fault)).await;
-            }
+/// Sends the current addresses of separated pods, because a pod gets a new one when it is recreated. Removes the rules of
+/// partitions that have ended, as one does without an undo when a pod's node boots. The caller must have the controller,
+/// so that no fault is injected or undone meanwhile.
+pub async fn refresh(layout: &Layout) -> Result<(), ClusterError> {
+    let FaultList { entries, mut separated, .. } = store::read(layout);
+    let mut current = BTreeSet::new();
+    for entry in entries {
+        let (Some(name), Some(applied)) = (partition_name(&entry.fault), &entry.applied) else { continue };
+        if entry.has_ended(|node| Seen::read(layout, node)) {
+            continue;
         }
-        for (name, nodes) in self.sent.iter_mut().filter(|(name, _)| !current.contains(*name)) {
-            let removed = join_all(nodes.iter().map(|node| remove(layout, node, name))).await;
-            *nodes = nodes.drain(..).zip(removed).filter(|(_, done)| !done).map(|(node, _)| node).collect();
+        // A node that has joined since the injection gets the rules too.
+        separated.insert(name.clone(), layout.existing_nodes().unwrap_or_default());
+        current.insert(name);
+        if applied.stage == Stage::InEffect && entry.wanted(now_us()) == Some(applied.start_us) {
+            let _ = timeout(REFRESH_TIMEOUT, resend(layout, &entry.fault)).await;
         }
-        self.sent.retain(|_, nodes| !nodes.is_empty());
     }
+    for (name, nodes) in separated.iter_mut().filter(|(name, _)| !current.contains(*name)) {
+        let removed = join_all(nodes.iter().map(|node| remove(layout, node, name))).await;
+        *nodes = nodes.drain(..).zip(removed).filter(|(_, done)| !done).map(|(node, _)| node).collect();
+    }
+    separated.retain(|_, nodes| !nodes.is_empty());
+    store::update(layout, move |list| list.separated = separated).await
 }
 
 /// While a pod is dead or a node does not answer, the previous addresses remain.

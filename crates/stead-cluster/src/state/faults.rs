@@ -32,6 +32,9 @@ pub struct FaultList {
     pub played: Vec<FaultRule>,
     /// On a remote, the neighbours that each node has been asked to lose its frames to.
     pub silenced: BTreeMap<NodeName, Silenced>,
+    /// The nodes that may have the rules of a pod partition, by its name. They outlast its entry, which a boot can end.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub separated: BTreeMap<String, Vec<NodeName>>,
     /// The latest moments that triggered faults have waited for, by their IDs. They outlast their entries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub firings: BTreeMap<u64, Firing>,
