@@ -78,6 +78,8 @@ pub struct Partition {
     pub first: u64,
     /// The ending LBA, inclusive.
     pub last: u64,
+    /// The attribute bits, such as "legacy BIOS bootable".
+    pub attributes: u64,
     /// The partition name, truncated to 36 UTF-16 code units on disk.
     pub name: String,
 }
@@ -132,6 +134,7 @@ impl Table {
             id: Guid(entry.unique_partition_guid),
             first: entry.starting_lba,
             last: entry.ending_lba,
+            attributes: entry.attribute_bits,
             name: entry.partition_name.to_string(),
         });
         Ok(Self {
@@ -191,7 +194,7 @@ impl Table {
             unique_partition_guid: partition.id.0,
             starting_lba: partition.first,
             ending_lba: partition.last,
-            attribute_bits: 0,
+            attribute_bits: partition.attributes,
             partition_name: partition.name.as_str().into(),
         })
     }
@@ -209,6 +212,7 @@ mod tests {
             id: Guid([number as u8; 16]),
             first,
             last,
+            attributes: 1 << 63 | u64::from(number),
             name: name.into(),
         };
         let partitions = vec![part(1, 40, 59, "one"), part(3, 60, 99, "drei ü")];

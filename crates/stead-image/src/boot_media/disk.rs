@@ -127,6 +127,7 @@ impl Layout {
             id: partition_guid(disk, extent.part),
             first: extent.start.0 / sector,
             last: (extent.start.0 + extent.size.0) / sector - 1,
+            attributes: 0,
             name: extent.part.label().to_owned(),
         };
         Table {

@@ -97,6 +97,7 @@ fn with_data(table: &Table, sectors: u64) -> Option<Table> {
         id: Guid(id),
         first,
         last: last - 1,
+        attributes: 0,
         name: Partition::Data.label().to_owned(),
     });
     Some(grown)
@@ -183,6 +184,7 @@ mod tests {
             id: Guid([2; 16]),
             first: MIB,
             last: 100 * MIB - 1,
+            attributes: 0,
             name: Partition::B.label().into(),
         };
         Table { disk: Guid([1; 16]), sector_size: gpt::SectorSize::Bytes512, sectors, partitions: vec![b] }
