@@ -2,7 +2,7 @@
 // tools/conformance.sh checks.
 module stead/conformance
 
-go 1.26.3
+go 1.27
 
 // What starts several of its processes at once, and what its tests run in pods.
 tool (

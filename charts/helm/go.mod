@@ -1,7 +1,7 @@
 // helm, for tests of the chart. It is built for the nodes' version of Kubernetes.
 module stead/charts/helm
 
-go 1.26.3
+go 1.27
 
 tool helm.sh/helm/v4/cmd/helm
 

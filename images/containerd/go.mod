@@ -2,7 +2,7 @@
 // once; only k8s.io/cri-api is older.
 module stead/images/containerd
 
-go 1.26.3
+go 1.27
 
 tool (
 	github.com/containerd/containerd/v2/cmd/containerd

@@ -2,7 +2,7 @@
 // recipe takes them from this file, and go.sum pins every byte.
 module stead/images/kubernetes
 
-go 1.26.3
+go 1.27
 
 require (
 	github.com/coredns/coredns v1.14.6

@@ -29,10 +29,10 @@ use stead_spec::{GoVersion, go::MIN_FOR_BUILT_IN_RECIPES as PINNED};
 /// golang.org/toolchain@v0.0.1-goVERSION.linux-ARCH`, which verifies the archive against Go's checksum database, and
 /// hash the file that "Zip" names.
 const ARCHIVES: [(&str, &str, &str); 2] = [
-    ("1.26.8", "amd64", "30c2b1bf7dcc88d3eb0a1364e47ddd9128edb3110a30e8a0ef61cd5856b31de7"),
-    ("1.26.8", "arm64", "02b36b6787b3ac767668f630e2998df45a3b1f9ffee08d1bf3ef6487cd658d99"),
+    ("1.27.5", "amd64", "4759eb3a2fe575e774414e1d470f4ba6306dabcd41721064d788ef09836a1476"),
+    ("1.27.5", "arm64", "925e6c32e83fc4081e5728484cfb43feefb530e39d38ee355a9753dba7d0993e"),
 ];
-/// Size limit for an archive. Go 1.26 is 72 MB.
+/// Size limit for an archive. Go 1.27 is 76 MB.
 const MAX_ARCHIVE_BYTES: u64 = 256 << 20;
 const MODULE: &str = "golang.org/toolchain";
 const DEFAULT_GOPROXY: &str = "https://proxy.golang.org,direct";

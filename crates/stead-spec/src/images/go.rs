@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 /// The oldest Go version that can build the programs of all built-in recipes.
-pub const MIN_FOR_BUILT_IN_RECIPES: &str = "1.26.8";
+pub const MIN_FOR_BUILT_IN_RECIPES: &str = "1.27.5";
 
 /// A Go version, with Go's own ordering: `1.26` (the language version) < `1.26rc1` < `1.26.0`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

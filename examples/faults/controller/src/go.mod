@@ -1,6 +1,6 @@
 module controller
 
-go 1.26.3
+go 1.27
 
 require (
 	k8s.io/api v0.37.2
