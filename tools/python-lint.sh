@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-readonly ruff=0.14.10 mypy=1.19.1 pytest=8.4.2
+readonly ruff=0.17.9 mypy=2.5.0 pytest=9.2.0
 readonly root=${XDG_CACHE_HOME:-$HOME/.cache}/stead-ci-tools/python-$ruff-$mypy-$pytest
 
 if [ ! -e "$root/installed" ]; then
@@ -12,8 +12,8 @@ if [ ! -e "$root/installed" ]; then
   touch "$root/installed"
 fi
 mapfile -t files < <(git ls-files '*.py')
-"$root/bin/ruff" check --quiet --no-cache --line-length 120 --select E,F,W,B,UP "${files[@]}"
-"$root/bin/ruff" format --quiet --no-cache --line-length 120 --diff "${files[@]}"
+"$root/bin/ruff" check --quiet --no-cache --line-length 120 --target-version py315 --select E,F,W,B,UP "${files[@]}"
+"$root/bin/ruff" format --quiet --no-cache --line-length 120 --target-version py315 --diff "${files[@]}"
 # Several examples have a module of the same name, so each file is checked alone. Tests need no types.
 for file in "${files[@]}"; do
   [[ -L $file || $file == */tests/* ]] || "$root/bin/mypy" --strict --no-error-summary --cache-dir "$root/cache" "$file"

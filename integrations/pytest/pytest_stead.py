@@ -250,7 +250,7 @@ def stead(request: pytest.FixtureRequest, _stead_session: _Suite) -> Cluster:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     report = (yield).get_result()
     if report.failed and _CLUSTER in item.stash:
         cluster = item.stash[_CLUSTER]
