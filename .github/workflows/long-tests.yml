@@ -31,7 +31,7 @@ jobs:
       - name: Start Debian 13
         run: |
           docker run --detach --name tester --init --privileged --cgroupns host --volume "$PWD:/src" --workdir /src \
-            --volume /var/lib/stead --volume /var/tmp --volume /dev:/dev rust:1.95-trixie sleep infinity
+            --volume /var/lib/stead --volume /var/tmp --volume /dev:/dev rust:1.100-trixie sleep infinity
           docker exec tester git config --global safe.directory '*'
           docker cp "$(command -v helm)" tester:/usr/local/bin/
       - name: Run the tests
@@ -48,7 +48,7 @@ jobs:
     needs: test
     if: ${{ !cancelled() }}
     runs-on: ubuntu-24.04
-    container: rust:1.95-trixie
+    container: rust:1.100-trixie
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5

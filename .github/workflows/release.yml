@@ -39,7 +39,7 @@ jobs:
         run: |
           docker run --detach --name builder --privileged --volume "$PWD:/src" --workdir /src \
             --volume /var/lib/stead --env "SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)" --env STEAD_MAINTAINER \
-            rust:1.95-trixie sleep infinity
+            rust:1.100-trixie sleep infinity
           docker exec builder tools/deps.sh build run dist
         env:
           STEAD_MAINTAINER: ${{ vars.STEAD_MAINTAINER }}

@@ -86,7 +86,7 @@ impl ClusterCa {
             PkiError::Read { what: "certificate", source: rcgen::Error::CouldNotParseCertificate }
         })?;
         let key_der = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = stead_http::tls::provider();
         CertifiedKey::from_der(vec![certificate], key_der, &provider).map_err(PkiError::Mismatch)?;
         let issuer = Issuer::from_ca_cert_pem(certificate_pem, key)
             .map_err(|source| PkiError::Read { what: "certificate", source })?;

@@ -6,7 +6,6 @@
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
     client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier as _},
-    crypto::CryptoProvider,
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     time_provider::TimeProvider,
     version::TLS13,
@@ -90,10 +89,6 @@ pub enum TlsError {
     Name(String),
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
 struct Parsed {
     roots: Arc<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,
@@ -135,8 +130,9 @@ pub fn valid_until(certificate_pem: &str) -> Option<u64> {
 pub fn verify_node(identity: &Identity, node: &NodeName) -> Result<(), TlsError> {
     let Parsed { roots, chain, .. } = parse(identity)?;
     let (leaf, valid) = chain.first().zip(validity(&chain)).ok_or(TlsError::Validity)?;
-    let verifier =
-        WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(TlsError::Verifier)?;
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, stead_http::tls::provider())
+        .build()
+        .map_err(TlsError::Verifier)?;
     // The node's own clock may be wrong.
     let at = UnixTime::since_unix_epoch(Duration::from_secs(*valid.start()));
     verifier.verify_server_cert(leaf, &[], &server_name(node)?, &[], at).map(drop).map_err(TlsError::Issuer)
@@ -173,10 +169,11 @@ impl TimeProvider for NodeClock {
 /// Builds the node's server configuration. Clients must present a valid client certificate signed by the CA.
 pub fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let Parsed { roots, chain, key } = parse(identity)?;
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(roots, provider()).build().map_err(TlsError::Verifier)?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, stead_http::tls::provider())
+        .build()
+        .map_err(TlsError::Verifier)?;
     let clock = NodeClock { validity: validity(&chain).ok_or(TlsError::Validity)? };
-    let mut config = ServerConfig::builder_with_details(provider(), Arc::new(clock))
+    let mut config = ServerConfig::builder_with_details(stead_http::tls::provider(), Arc::new(clock))
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Certificate)?
         .with_client_cert_verifier(verifier)
@@ -191,9 +188,10 @@ pub fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError>
 /// CA.
 pub fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
     let Parsed { roots, chain, key } = parse(identity)?;
-    let verifier =
-        WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(TlsError::Verifier)?;
-    let mut config = ClientConfig::builder_with_provider(provider())
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, stead_http::tls::provider())
+        .build()
+        .map_err(TlsError::Verifier)?;
+    let mut config = ClientConfig::builder_with_provider(stead_http::tls::provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Certificate)?
         .with_webpki_verifier(verifier)
@@ -221,11 +219,12 @@ pub fn anonymous_client_config(ca_pem: &str, now_s: u64) -> Result<Arc<ClientCon
     let ca = CertificateDer::from_pem_slice(ca_pem.as_bytes())
         .map_err(|source| TlsError::Pem { what: "the CA certificate", source })?;
     roots.add(ca).map_err(TlsError::Ca)?;
-    let mut config = ClientConfig::builder_with_details(provider(), Arc::new(FixedClock(now_s)))
-        .with_protocol_versions(&[&TLS13])
-        .map_err(TlsError::Certificate)?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
+    let mut config =
+        ClientConfig::builder_with_details(stead_http::tls::provider(), Arc::new(FixedClock(now_s)))
+            .with_protocol_versions(&[&TLS13])
+            .map_err(TlsError::Certificate)?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
@@ -234,7 +233,7 @@ pub fn anonymous_client_config(ca_pem: &str, now_s: u64) -> Result<Arc<ClientCon
 /// its contents.
 pub fn anonymous_server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let Parsed { chain, key, .. } = parse(identity)?;
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(stead_http::tls::provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Certificate)?
         .with_no_client_auth()

@@ -707,7 +707,7 @@ mod tests {
         insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a node count, a count per role, or a list of nodes"#);
         insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a node count, a count per role, or a list of nodes");
         insta::assert_snapshot!(err("engine: docker"), @r#"c.yaml:3:1: unknown variant "docker", expected one of none, incus, lxd, kubernetes"#);
-        insta::assert_snapshot!(err("nodes: 1\nmachine: {backend: quemu}"), @r#"c.yaml:4:20: unknown variant "quemu", expected one of "namespace", "qemu", "firecracker", "incus", "metal", or "auto"; did you mean "qemu"?"#);
+        insta::assert_snapshot!(err("nodes: 1\nmachine: {backend: quemu}"), @r#"c.yaml:4:20: unknown variant "quemu", expected one of namespace, qemu, firecracker, incus, metal, auto; did you mean "qemu"?"#);
         insta::assert_snapshot!(err("engine: {kind: incus, pressed: {}}"), @r#"c.yaml:3:23: unknown key "pressed", expected one of kind, preseed, pressure; did you mean "preseed"?"#);
         insta::assert_snapshot!(err("overlays: [{paht: x}]"), @r#"c.yaml:3:13: unknown key "paht", expected one of path, environment, inputs, search, programs, keep_owners, portable_modes; did you mean "path"?"#);
         assert!(err("nodes: 1\npublish: ['127.0.0.1:1:b:2']").contains("b is not a node"));

@@ -78,9 +78,9 @@ impl AuditLog {
             let mut file: File =
                 OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&self.path)?;
             // A full disk can leave a part of a line.
-            let mut last = [b'\n'];
+            let mut last = *b"\n";
             file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
-            let start = if last == [b'\n'] { "" } else { "\n" };
+            let start = if last == *b"\n" { "" } else { "\n" };
             // One write, so that the lines of two commands do not mix.
             file.write_all(format!("{start}{}\n", serde_json::to_string(&line)?).as_bytes())?;
             file.sync_data()

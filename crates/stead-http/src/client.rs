@@ -70,6 +70,7 @@ where
     }
 
     /// Like [`Connection::send`], for a connection that is ready. If the request was never sent, the error contains it.
+    #[expect(clippy::result_large_err, reason = "the response is about as large")]
     pub async fn try_send(
         &mut self,
         request: Request<B>,

@@ -12,3 +12,4 @@ pub mod nss;
 pub mod proxy;
 pub mod resolve;
 pub mod server;
+pub mod tls;

@@ -21,6 +21,9 @@ impl<W: Write> HashWriter<W> {
     pub fn new(inner: W) -> Self {
         Self { inner, hash: Sha256::new(), len: 0 }
     }
+    pub fn length(&self) -> u64 {
+        self.len
+    }
     /// Returns the inner writer, the digest and the number of bytes written.
     pub fn finish(self) -> (W, Digest, u64) {
         (self.inner, Digest::from_bytes(&self.hash.finalize().into()), self.len)

@@ -28,7 +28,7 @@ impl Server {
         let certificate = tempfile::NamedTempFile::new().unwrap();
         fs::write(certificate.path(), generated.cert.pem()).unwrap();
         let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = stead_http::tls::provider();
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

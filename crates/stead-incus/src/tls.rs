@@ -97,7 +97,7 @@ impl ServerCertVerifier for Pinned {
 }
 
 fn config(accept: Accept, identity: Option<(&str, &str)>) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = stead_http::tls::provider();
     let tls = |what, source| Error::Tls { what, source };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -140,7 +140,7 @@ pub(crate) async fn fetch_issued_certificate(
 ) -> Result<CertificateDer<'static>, Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(stead_http::tls::provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| Error::Tls { what: "TLS", source: Box::new(e) })?;
     handshake(builder.with_root_certificates(roots).with_no_client_auth(), address, timeout).await

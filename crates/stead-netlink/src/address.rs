@@ -1,13 +1,12 @@
 //! The addresses of links.
 
-use crate::{Netlink, Result, failed};
-use futures_util::TryStreamExt;
+use crate::{Netlink, Result, dump, failed};
 use ipnet::IpNet;
 use rtnetlink::{
     AddressMessageBuilder,
-    packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo},
+    packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
 };
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 /// An address as the kernel reports it.
 #[derive(Debug, Clone)]
@@ -38,8 +37,8 @@ impl Address {
 impl Netlink {
     /// Lists the addresses of one link, or of all links if `link` is `None`.
     pub async fn addresses(&self, link: Option<u32>) -> Result<Vec<Address>> {
-        let mut messages: Vec<AddressMessage> =
-            self.0.address().get().execute().try_collect().await.map_err(failed("list", "addresses"))?;
+        let mut messages =
+            dump(|| self.0.address().dump().execute()).await.map_err(failed("list", "addresses"))?;
         messages.retain(|message| link.is_none_or(|index| message.header.index == index));
         Ok(messages.into_iter().filter_map(Address::of).collect())
     }
@@ -72,18 +71,15 @@ impl Netlink {
         lifetime_s: Option<u32>,
     ) -> Result<()> {
         let address = IpNet::from(address);
-        let mut message = address_message(index, address);
-        let mut lifetimes = CacheInfo::default();
-        (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, lifetime_s.unwrap_or(u32::MAX));
-        message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
-        self.put_address(address, message).await
+        self.put_address(
+            address,
+            address_message(index, address).lifetimes(0, lifetime_s.unwrap_or(u32::MAX)),
+        )
+        .await
     }
 
-    async fn put_address(&self, address: IpNet, message: AddressMessage) -> Result<()> {
-        let index = message.header.index;
-        let mut request = self.0.address().add(index, address.addr(), address.prefix_len()).replace();
-        *request.message_mut() = message;
-        request.execute().await.map_err(failed("add address", address))
+    async fn put_address(&self, address: IpNet, message: AddressMessageBuilder<IpAddr>) -> Result<()> {
+        self.0.address().replace(message.build()).execute().await.map_err(failed("add address", address))
     }
 
     /// Removes an address if it exists, and ignores errors.
@@ -101,19 +97,8 @@ impl Netlink {
 
 /// Builds an address message. IPv6 skips duplicate address detection, which takes a second and is unnecessary because
 /// one plan assigns all addresses.
-fn address_message(index: u32, address: IpNet) -> AddressMessage {
-    match address {
-        IpNet::V4(net) => AddressMessageBuilder::<Ipv4Addr>::new()
-            .index(index)
-            .address(net.addr(), net.prefix_len())
-            .build(),
-        IpNet::V6(net) => {
-            let mut message = AddressMessageBuilder::<Ipv6Addr>::new()
-                .index(index)
-                .address(net.addr(), net.prefix_len())
-                .build();
-            message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
-            message
-        }
-    }
+fn address_message(index: u32, address: IpNet) -> AddressMessageBuilder<IpAddr> {
+    let message =
+        AddressMessageBuilder::<IpAddr>::new().ifindex(index).address(address.addr(), address.prefix_len());
+    if address.addr().is_ipv6() { message.flags(AddressFlags::NoDad) } else { message }
 }

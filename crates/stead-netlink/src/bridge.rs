@@ -2,18 +2,21 @@
 
 use crate::{Netlink, Result, failed};
 use ipnet::IpNet;
-use rtnetlink::{LinkBridge, LinkBridgePort, LinkUnspec, packet_route::link::InfoBridge};
+use rtnetlink::{
+    LinkBridge, LinkBridgePort, LinkUnspec,
+    packet_route::link::{BridgeGroupFwdMask, InfoBridge},
+};
 use stead_core::MacAddress;
 
 /// The link-local multicast groups 01:80:c2:00:00:0X that a transparent bridge forwards, one bit for each X. The kernel
 /// allows LACP only in a port's mask, and never allows pause frames.
-const BRIDGE_GROUPS: u16 = 0xfff8;
-const PORT_GROUPS: u16 = 0xfffd;
+const BRIDGE_GROUPS: BridgeGroupFwdMask = BridgeGroupFwdMask::from_bits_retain(0xfff8);
+const PORT_GROUPS: BridgeGroupFwdMask = BridgeGroupFwdMask::from_bits_retain(0xfffd);
 
 impl Netlink {
     /// Creates a bridge without a forwarding delay, for a namespace in which there can be no loop.
     pub async fn add_bridge(&self, name: &str, mac: Option<MacAddress>) -> Result<()> {
-        let mut bridge = LinkBridge::new(name).forward_delay(0);
+        let mut bridge = LinkBridge::new(name).forward_delay(0).up();
         if let Some(mac) = mac {
             bridge = bridge.address(mac.0.to_vec());
         }
@@ -41,7 +44,7 @@ impl Netlink {
         match self.find(name).await? {
             None => self.0.link().add(bridge).execute().await.map_err(failed("create bridge", name))?,
             Some(link) => {
-                let message = LinkUnspec::new_with_index(link.index).mtu(u32::from(mtu)).up().build();
+                let message = LinkUnspec::new_with_ifindex(link.index).mtu(u32::from(mtu)).up().build();
                 self.0.link().change(message).execute().await.map_err(failed("set up bridge", name))?;
             }
         }
@@ -68,7 +71,7 @@ impl Netlink {
     /// Returns a bridge's index, and whether it is [transparent](Self::make_transparent).
     pub(crate) async fn bridge(&self, name: &str) -> Result<(u32, bool)> {
         let link = self.link(name).await?;
-        Ok((link.index, link.forwarded_groups == BRIDGE_GROUPS))
+        Ok((link.index, link.forwarded_groups == BRIDGE_GROUPS.bits()))
     }
 
     pub(crate) async fn forward_link_local(&self, port: &str) -> Result<()> {
@@ -79,7 +82,7 @@ impl Netlink {
     /// Attaches a link to a bridge and brings it up.
     pub async fn attach(&self, name: &str, bridge: &str, mtu: u16) -> Result<()> {
         let (controller, is_transparent) = self.bridge(bridge).await?;
-        let message = LinkUnspec::new_with_index(self.index(name).await?)
+        let message = LinkUnspec::new_with_ifindex(self.index(name).await?)
             .controller(controller)
             .mtu(u32::from(mtu))
             .up()
@@ -98,7 +101,7 @@ impl Netlink {
 
     /// Makes a link a port of a bridge or a bond, with a single request.
     pub async fn set_controller(&self, link: u32, bridge: u32) -> Result<()> {
-        let message = LinkUnspec::new_with_index(link).controller(bridge).build();
+        let message = LinkUnspec::new_with_ifindex(link).controller(bridge).build();
         self.0.link().change(message).execute().await.map_err(failed("attach", format!("link {link}")))
     }
 

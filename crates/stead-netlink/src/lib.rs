@@ -14,6 +14,7 @@ pub use link::Link;
 pub use route::KernelRoute;
 pub use virtual_link::{Drivers, Tunnel, VethPeer};
 
+use futures_util::{Stream, TryStreamExt};
 use rustix::io::Errno;
 use std::{error::Error, io};
 
@@ -26,6 +27,9 @@ pub struct NetlinkError {
     #[source]
     source: Box<dyn Error + Send + Sync>,
 }
+
+/// How often a list is requested before the changes that interrupt it count as an error.
+const DUMP_ATTEMPTS: usize = 100;
 
 type Result<T> = std::result::Result<T, NetlinkError>;
 
@@ -65,8 +69,22 @@ fn failed<E: Into<Box<dyn Error + Send + Sync>>>(
     move |source| NetlinkError { operation, subject: subject.to_string(), source: source.into() }
 }
 
+/// Reads a whole list. The kernel interrupts a list that changes while it is read, as on a host that is starting nodes.
+async fn dump<T, S>(request: impl Fn() -> S) -> std::result::Result<Vec<T>, rtnetlink::Error>
+where
+    S: Stream<Item = std::result::Result<T, rtnetlink::Error>>,
+{
+    for _ in 1..DUMP_ATTEMPTS {
+        match request().try_collect().await {
+            Err(rtnetlink::Error::IncompleteDump) => {}
+            result => return result,
+        }
+    }
+    request().try_collect().await
+}
+
 fn is(error: &rtnetlink::Error, errno: Errno) -> bool {
-    matches!(error, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -errno.raw_os_error())
+    matches!(error, rtnetlink::Error::NetlinkError(message) if message.code == -errno.raw_os_error())
 }
 
 /// Turns the error that means that nothing was left to do into a success.

@@ -1,12 +1,12 @@
 //! Finds and changes links of any kind.
 
-use crate::{Netlink, NetlinkError, Result, failed, is, unless};
+use crate::{Netlink, NetlinkError, Result, dump, failed, is, unless};
 use futures_util::TryStreamExt;
 use rtnetlink::{
     LinkUnspec,
     packet_route::link::{
-        AfSpecInet, AfSpecUnspec, InetDevConf, InfoBridge, InfoData, InfoKind, LinkAttribute, LinkFlags,
-        LinkInfo, LinkMessage,
+        AfSpecInet, AfSpecUnspec, InetDevConfRequest, InfoBridge, InfoData, InfoKind, LinkAttribute,
+        LinkFlags, LinkInfo, LinkMessage,
     },
 };
 use rustix::io::Errno;
@@ -56,7 +56,7 @@ impl Link {
         let LinkInfo::Data(InfoData::Bridge(settings)) = info else { return };
         for setting in settings {
             if let InfoBridge::GroupFwdMask(groups) = setting {
-                self.forwarded_groups = groups;
+                self.forwarded_groups = groups.bits();
             }
         }
     }
@@ -64,7 +64,7 @@ impl Link {
 
 impl Netlink {
     pub async fn links(&self) -> Result<Vec<Link>> {
-        self.0.link().get().execute().map_ok(Link::of).try_collect().await.map_err(failed("list", "links"))
+        dump(|| self.0.link().dump().execute().map_ok(Link::of)).await.map_err(failed("list", "links"))
     }
 
     pub async fn links_by_name(&self) -> Result<BTreeMap<String, Link>> {
@@ -72,7 +72,7 @@ impl Netlink {
     }
 
     pub async fn find(&self, name: &str) -> Result<Option<Link>> {
-        match self.0.link().get().match_name(name.to_owned()).execute().try_next().await {
+        match self.0.link().dump().match_name(name).execute().try_next().await {
             Ok(message) => Ok(message.map(Link::of)),
             Err(e) if is(&e, Errno::NODEV) => Ok(None),
             Err(e) => Err(failed("look up link", name)(e)),
@@ -91,15 +91,15 @@ impl Netlink {
     /// Deletes a link if it exists.
     pub async fn delete(&self, name: &str) -> Result<()> {
         let Some(link) = self.find(name).await? else { return Ok(()) };
-        let deleted = self.0.link().del(link.index).execute().await;
+        let deleted = self.0.link().del_ifindex(link.index).execute().await;
         deleted.or_else(unless(Errno::NODEV)).map_err(failed("delete link", name))
     }
 
     /// Sets a link down, and renames it.
     pub async fn rename(&self, index: u32, name: &str) -> Result<()> {
         for change in [
-            LinkUnspec::new_with_index(index).down(),
-            LinkUnspec::new_with_index(index).name(name.to_owned()),
+            LinkUnspec::new_with_ifindex(index).down(),
+            LinkUnspec::new_with_ifindex(index).name(name.to_owned()),
         ] {
             let changed = self.0.link().change(change.build()).execute().await;
             changed.map_err(failed("rename interface", format!("{index} to {name}")))?;
@@ -109,12 +109,12 @@ impl Netlink {
 
     /// The link must be down.
     pub async fn set_mac(&self, link: &Link, mac: MacAddress) -> Result<()> {
-        let message = LinkUnspec::new_with_index(link.index).address(mac.0.to_vec()).build();
+        let message = LinkUnspec::new_with_ifindex(link.index).address(mac.0.to_vec()).build();
         self.0.link().change(message).execute().await.map_err(failed("set the MAC address of", &link.name))
     }
 
     pub async fn set_mtu(&self, name: &str, mtu: u16) -> Result<()> {
-        let message = LinkUnspec::new_with_index(self.index(name).await?).mtu(u32::from(mtu)).build();
+        let message = LinkUnspec::new_with_ifindex(self.index(name).await?).mtu(u32::from(mtu)).build();
         self.0
             .link()
             .change(message)
@@ -126,7 +126,7 @@ impl Netlink {
     /// Brings a link up.
     pub async fn up(&self, name: &str) -> Result<()> {
         let index = self.index(name).await?;
-        let message = LinkUnspec::new_with_index(index).up().build();
+        let message = LinkUnspec::new_with_ifindex(index).up().build();
         self.0.link().change(message).execute().await.map_err(failed("bring up link", name))
     }
 
@@ -135,35 +135,34 @@ impl Netlink {
         let Some(link) = self.find(name).await?.filter(|link| link.is_up) else {
             return Ok(());
         };
-        let message = LinkUnspec::new_with_index(link.index).down().build();
+        let message = LinkUnspec::new_with_ifindex(link.index).down().build();
         self.0.link().change(message).execute().await.map_err(failed("set down link", name))
     }
 
     pub async fn set_alias(&self, name: &str, alias: &str) -> Result<()> {
-        let message = LinkUnspec::new_with_index(self.index(name).await?).alias(alias).build();
+        let message = LinkUnspec::new_with_ifindex(self.index(name).await?).alias(alias).build();
         self.0.link().change(message).execute().await.map_err(failed("set the alias of", name))
     }
 
     /// Disables ARP on a link, so that this namespace does not answer ARP requests on that link for the addresses of
     /// its other links.
     pub async fn disable_arp(&self, name: &str) -> Result<()> {
-        let message = LinkUnspec::new_with_index(self.index(name).await?).arp(false).build();
+        let message = LinkUnspec::new_with_ifindex(self.index(name).await?).arp(false).build();
         self.0.link().change(message).execute().await.map_err(failed("disable ARP on", name))
     }
 
     /// Undoes [`Self::disable_arp`], and returns the link's index.
     pub async fn enable_arp(&self, name: &str) -> Result<u32> {
         let index = self.index(name).await?;
-        let message = LinkUnspec::new_with_index(index).arp(true).build();
+        let message = LinkUnspec::new_with_ifindex(index).arp(true).build();
         self.0.link().change(message).execute().await.map_err(failed("enable ARP on", name)).map(|()| index)
     }
 
     /// Enables forwarding of the IPv4 packets that arrive on a link.
     pub async fn enable_forwarding(&self, name: &str) -> Result<()> {
-        let mut settings = InetDevConf::default();
-        settings.forwarding = 1;
+        let settings = vec![InetDevConfRequest::Forwarding(1)];
         let ipv4 = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
-        let mut message = LinkUnspec::new_with_index(self.index(name).await?).build();
+        let mut message = LinkUnspec::new_with_ifindex(self.index(name).await?).build();
         message.attributes.push(LinkAttribute::AfSpecUnspec(vec![ipv4]));
         self.0.link().change(message).execute().await.map_err(failed("enable forwarding on", name))
     }

@@ -1,11 +1,11 @@
 //! Permanent neighbour entries, and the peers of VXLAN devices.
 
-use crate::{Netlink, Result, failed, unless};
-use futures_util::{StreamExt, TryStreamExt};
+use crate::{Netlink, Result, dump, failed, unless};
 use rtnetlink::{
-    packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload},
+    NeighbourMessageBuilder,
+    packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST},
     packet_route::{
-        AddressFamily, RouteNetlinkMessage,
+        AddressFamily,
         neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState},
     },
 };
@@ -26,15 +26,15 @@ impl Netlink {
     }
 
     async fn put_neighbour(&self, index: u32, address: IpAddr, mac: MacAddress) -> Result<()> {
-        let request = self.0.neighbours().add(index, address).link_layer_address(&mac.0);
-        request.replace().execute().await.map_err(failed("add neighbour", address))
+        let entry =
+            NeighbourMessageBuilder::new().ifindex(index).destination(address).link_layer_address(&mac.0);
+        self.0.neighbour().replace(entry.build()).execute().await.map_err(failed("add neighbour", address))
     }
 
     /// Removes a neighbour entry if it exists.
     pub async fn remove_neighbour(&self, Neighbour { interface, address, .. }: &Neighbour) -> Result<()> {
         let Some(link) = self.find(interface).await? else { return Ok(()) };
-        let message = self.0.neighbours().add(link.index, *address).message_mut().clone();
-        let removed = self.0.neighbours().del(message).execute().await;
+        let removed = self.0.neighbour().del_neigh(link.index, *address).execute().await;
         removed.or_else(unless(Errno::NOENT)).map_err(failed("remove neighbour", address))
     }
 
@@ -49,15 +49,8 @@ impl Netlink {
     ) -> Result<()> {
         let index = self.index(link).await?;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let found: Vec<NeighbourMessage> = self
-                .0
-                .neighbours()
-                .get()
-                .set_address_family(family)
-                .execute()
-                .try_collect()
-                .await
-                .map_err(failed("list", "neighbours"))?;
+            let found = dump(|| self.0.neighbour().dump().match_family(family).execute()).await;
+            let found = found.map_err(failed("list", "neighbours"))?;
             let is_permanent = |m: &NeighbourMessage| {
                 m.header.ifindex == index && m.header.state == NeighbourState::Permanent
             };
@@ -66,7 +59,7 @@ impl Netlink {
                 if desired.get(&address).is_some_and(|w| w.0[..] == mac) {
                     desired.remove(&address);
                 } else {
-                    let removed = self.0.neighbours().del(neighbour).execute().await;
+                    let removed = self.0.neighbour().del(neighbour).execute().await;
                     removed.map_err(failed("remove neighbour", address))?;
                 }
             }
@@ -79,43 +72,46 @@ impl Netlink {
 
     /// Makes a tunnel send the frames for `mac` to `peer`.
     pub async fn add_tunnel_peer(&self, index: u32, mac: MacAddress, peer: IpAddr) -> Result<()> {
-        let mut entry = self.0.neighbours().add_bridge(index, &mac.0).destination(peer).replace();
-        entry.message_mut().header.flags = NeighbourFlags::Own;
-        entry.execute().await.map_err(failed("connect", peer))
+        self.0
+            .neighbour()
+            .replace(peer_entry(index, mac, peer))
+            .execute()
+            .await
+            .map_err(failed("connect", peer))
     }
 
     /// Sets the peers of a VXLAN device. Broadcast and unknown unicast frames are sent to every peer.
     pub async fn connect_vxlan(&self, name: &str, mut peers: BTreeSet<IpAddr>) -> Result<()> {
         let index = self.index(name).await?;
-        let request = self.0.neighbours().get().set_address_family(AddressFamily::Bridge);
-        let found: Vec<NeighbourMessage> =
-            request.execute().try_collect().await.map_err(failed("list peers of", name))?;
+        let found = dump(|| self.0.neighbour().dump().match_family(AddressFamily::Bridge).execute()).await;
+        let found = found.map_err(failed("list peers of", name))?;
         for entry in found.into_iter().filter(|entry| entry.header.ifindex == index) {
             // Learned entries expire on their own.
             let Some((peer, _)) = neighbour_of(&entry).filter(|(_, mac)| mac[..] == FLOOD_MAC) else {
                 continue;
             };
             if !peers.remove(&peer) {
-                let removed = self.0.neighbours().del(entry).execute().await;
+                let removed = self.0.neighbour().del(entry).execute().await;
                 removed.map_err(failed("disconnect", peer))?;
             }
         }
         for peer in peers {
-            let mut entry = self.0.neighbours().add_bridge(index, &FLOOD_MAC).destination(peer);
-            entry.message_mut().header.flags = NeighbourFlags::Own;
-            let mut message =
-                NetlinkMessage::from(RouteNetlinkMessage::NewNeighbour(entry.message_mut().clone()));
             // Append, because the flood address has one entry per peer.
-            message.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND;
-            let mut responses = self.0.clone().request(message).map_err(failed("connect", peer))?;
-            while let Some(answer) = responses.next().await {
-                if let NetlinkPayload::Error(e) = answer.payload {
-                    return Err(failed("connect", peer)(e.to_io()));
-                }
-            }
+            let request = self.0.neighbour().add(peer_entry(index, MacAddress(FLOOD_MAC), peer));
+            let request = request.set_flags(NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND);
+            request.execute().await.map_err(failed("connect", peer))?;
         }
         Ok(())
     }
+}
+
+pub(crate) fn fdb_entry(index: u32, mac: MacAddress) -> NeighbourMessageBuilder {
+    NeighbourMessageBuilder::new().family(AddressFamily::Bridge).ifindex(index).link_layer_address(&mac.0)
+}
+
+/// Returns the entry that makes a VXLAN device send the frames for `mac` to `peer`.
+fn peer_entry(index: u32, mac: MacAddress, peer: IpAddr) -> NeighbourMessage {
+    fdb_entry(index, mac).destination(peer).flags(NeighbourFlags::Own).build()
 }
 
 /// Extracts a neighbour entry's IP and MAC addresses.

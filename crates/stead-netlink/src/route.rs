@@ -1,15 +1,14 @@
 //! The routes of all tables.
 
-use crate::{Netlink, Result, failed, unless};
-use futures_util::TryStreamExt;
+use crate::{Netlink, Result, dump, failed, unless};
 use ipnet::IpNet;
 use rtnetlink::{
     RouteMessageBuilder,
     packet_route::{
         AddressFamily,
         route::{
-            RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteNextHop, RouteScope,
-            RouteType,
+            RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteNextHop,
+            RouteNextHopAttribute, RouteScope, RouteType,
         },
     },
 };
@@ -69,9 +68,7 @@ impl KernelRoute {
 
 impl Netlink {
     pub async fn routes(&self) -> Result<Vec<KernelRoute>> {
-        // Without an address family, the kernel lists the routes of all.
-        let found = self.0.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
-        let messages: Vec<RouteMessage> = found.try_collect().await.map_err(failed("list", "routes"))?;
+        let messages = dump(|| self.0.route().dump().execute()).await.map_err(failed("list", "routes"))?;
         Ok(messages.into_iter().filter_map(KernelRoute::of).collect())
     }
 
@@ -144,8 +141,8 @@ impl Netlink {
     /// Adds a default route via `gateway` unless one exists.
     pub async fn default_route(&self, gateway: IpAddr) -> Result<()> {
         let message = match gateway {
-            IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(ip).build(),
-            IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(ip).build(),
+            IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(ip).build(),
+            IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new_static().gateway(ip).build(),
         };
         let added = self.0.route().add(message).execute().await;
         added.or_else(unless(Errno::EXIST)).map_err(failed("add default route via", gateway))
@@ -160,7 +157,7 @@ impl Netlink {
             None => {}
         }
         let subject = via.map_or(to.to_string(), |via| format!("{to} via {via}"));
-        self.0.route().add(message).replace().execute().await.map_err(failed("add route", subject))
+        self.0.route().replace(message).execute().await.map_err(failed("add route", subject))
     }
 
     /// Adds or replaces a multipath route. The kernel picks the interfaces, and fails if a next hop is not directly
@@ -168,7 +165,7 @@ impl Netlink {
     pub async fn add_shared_route(&self, SharedRoute { to, via }: &SharedRoute) -> Result<()> {
         let next_hop = |hop: &IpAddr| {
             let mut next = RouteNextHop::default();
-            next.attributes.push(RouteAttribute::Gateway((*hop).into()));
+            next.attributes.push(RouteNextHopAttribute::Gateway((*hop).into()));
             next
         };
         let hops = match via[..] {
@@ -177,7 +174,7 @@ impl Netlink {
         };
         let message = message(*to, [RouteAttribute::Priority(TOPOLOGY_METRIC), hops]);
         let subject = format!("{to} via {}", Vec::from_iter(via.iter().map(ToString::to_string)).join(", "));
-        self.0.route().add(message).replace().execute().await.map_err(failed("add route", subject))
+        self.0.route().replace(message).execute().await.map_err(failed("add route", subject))
     }
 
     /// Removes a route if it exists.
@@ -199,8 +196,12 @@ impl Netlink {
 fn message(to: IpNet, attributes: impl IntoIterator<Item = RouteAttribute>) -> RouteMessage {
     let prefix = to.prefix_len();
     let mut message = match to.network() {
-        IpAddr::V4(to) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to, prefix).build(),
-        IpAddr::V6(to) => RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(to, prefix).build(),
+        IpAddr::V4(to) => {
+            RouteMessageBuilder::<Ipv4Addr>::new_static().destination_prefix(to, prefix).build()
+        }
+        IpAddr::V6(to) => {
+            RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(to, prefix).build()
+        }
     };
     message.attributes.extend(attributes);
     message
@@ -222,8 +223,15 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 fn gateways(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
     let of = |attribute: &RouteAttribute| match attribute {
         RouteAttribute::Gateway(address) => Vec::from_iter(ip(address)),
-        RouteAttribute::MultiPath(hops) => hops.iter().flat_map(|hop| gateways(&hop.attributes)).collect(),
+        RouteAttribute::MultiPath(hops) => {
+            hops.iter().flat_map(|hop| &hop.attributes).filter_map(gateway_of_hop).collect()
+        }
         _ => Vec::new(),
     };
     attributes.iter().flat_map(of).collect()
+}
+
+fn gateway_of_hop(attribute: &RouteNextHopAttribute) -> Option<IpAddr> {
+    let RouteNextHopAttribute::Gateway(address) = attribute else { return None };
+    ip(address)
 }

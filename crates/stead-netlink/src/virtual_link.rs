@@ -1,6 +1,6 @@
 //! Creates veth pairs, VXLAN devices, bonds and VLAN interfaces.
 
-use crate::{Netlink, Result, failed, is};
+use crate::{Netlink, Result, failed, is, neighbour::fdb_entry};
 use rtnetlink::{
     LinkBond, LinkUnspec, LinkVeth, LinkVlan, LinkVxlan,
     packet_route::{
@@ -64,7 +64,7 @@ impl Netlink {
             peer_link = peer_link.address(mac.0.to_vec());
         }
         let mut local_link = LinkVeth::new(name, peer.name)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_link.build())))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer_link.build())]))
             .mtu(u32::from(mtu))
             .up();
         let mut is_transparent = false;
@@ -86,9 +86,9 @@ impl Netlink {
         if let Some(mac) = peer.mac.filter(|_| bridge.is_some()) {
             // Add a static FDB entry. Without it, the bridge would flood the machine's traffic to all ports until it
             // learned the MAC address.
-            let entry = self.0.neighbours().add_bridge(self.index(name).await?, &mac.0);
-            let entry = entry.state(NeighbourState::Noarp).replace();
-            entry.execute().await.map_err(failed("add a bridge FDB entry for", name))?;
+            let entry = fdb_entry(self.index(name).await?, mac).state(NeighbourState::NoArp).build();
+            let added = self.0.neighbour().replace(entry).execute().await;
+            added.map_err(failed("add a bridge FDB entry for", name))?;
         }
         Ok(())
     }

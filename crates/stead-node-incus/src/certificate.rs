@@ -33,12 +33,12 @@ mod tests {
             let generated = engine_identity(name).unwrap();
             let certificate = CertificateDer::from_pem_slice(generated.certificate_pem.as_bytes()).unwrap();
             let key = PrivateKeyDer::from_pem_slice(generated.key_pem.as_bytes()).unwrap();
-            let provider = rustls::crypto::ring::default_provider();
+            let provider = stead_http::tls::provider();
             // This fails if the key does not match the certificate.
             rustls::sign::CertifiedKey::from_der(vec![certificate.clone()], key, &provider).unwrap();
             let mut roots = rustls::RootCertStore::empty();
             roots.add(certificate.clone()).unwrap();
-            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.into());
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider);
             let now = UnixTime::since_unix_epoch(Duration::from_secs(1 << 31));
             let server = ServerName::try_from(name.to_owned()).unwrap();
             verifier.build().unwrap().verify_server_cert(&certificate, &[], &server, &[], now).unwrap();

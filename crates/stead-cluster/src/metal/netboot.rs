@@ -182,12 +182,11 @@ impl Netboot {
                 never = joins::run(host, layout, events) => never,
             }
         };
-        let never: Infallible = tokio::select! {
-            () = server.run() => return,
+        tokio::select! {
+            () = server.run() => {}
             never = reloads => never,
             never = manage => never,
-        };
-        match never {}
+        }
     }
 }
 

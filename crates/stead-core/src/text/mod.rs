@@ -27,9 +27,6 @@ pub const MAX_ENTRIES: usize = 1024;
 /// The maximum displayed length of a [`SpecError`] message, in bytes. The longest list of valid keys needs 400.
 const MAX_MESSAGE_BYTES: usize = 1000;
 
-/// The maximum length of a word for which a correction is suggested, because edit distance takes quadratic time.
-const MAX_SUGGESTION_BYTES: usize = 64;
-
 /// Checks a count against its limit.
 pub fn check_count(key: &str, what: &str, count: usize, limit: usize) -> Result<(), KeyError> {
     match count > limit {
@@ -263,6 +260,8 @@ pub fn from_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecE
     // Pass `.inf` and `.nan` through, so that the target type can report its own error.
     let options = serde_saphyr::options! {
         non_finite_float_policy: serde_saphyr::options::NonFiniteFloatPolicy::PassThrough,
+        // Templates often quote numbers, as in `port: "8080"`.
+        coerce_quoted_scalars: true,
     };
     parse_yaml(file, text, options)
 }
@@ -393,24 +392,10 @@ fn parse_error(file: &str, text: &str, line: Option<u64>, column: Option<u64>, m
     let mut message = parser_errors::rewrite(message);
     let mut suggestion = None;
     let mut key = None;
-    if let Some(rest) =
-        message.strip_prefix("unknown field `").or_else(|| message.strip_prefix("unknown variant `"))
-        && let Some((unknown, expected)) = rest.split_once('`')
-    {
-        let unknown = unknown.to_owned();
-        suggestion = expected
-            .trim_start_matches(", expected one of ")
-            .trim_start_matches(", expected ")
-            .split(',')
-            .flat_map(|w| w.trim().trim_start_matches("or ").split(" or "))
-            .map(|w| w.trim().trim_matches('`'))
-            .filter(|w| w.len().max(unknown.len()) <= MAX_SUGGESTION_BYTES)
-            .map(|w| (strsim::damerau_levenshtein(w, &unknown.to_lowercase()), w))
-            .filter(|(d, w)| *d <= 1 + w.len().min(unknown.len()) / 3)
-            .min()
-            .map(|(_, w)| w.to_owned());
-        key = Some(unknown);
-        message = message.replace('`', "\"").replacen("field", "key", 1);
+    if let Some(unknown) = parser_errors::Unknown::parse(&message) {
+        suggestion = unknown.closest().map(str::to_owned);
+        key = Some(unknown.name.to_owned());
+        message = unknown.to_string();
     } else if let (Some(line), Some(column)) = (line, column) {
         key = key_before(text, line, column);
     }

@@ -3,6 +3,50 @@
 //!
 //! This works on the message text, because the parsers embed nested errors as strings.
 
+use std::fmt;
+
+/// The maximum length of a word for which a correction is suggested, because edit distance takes quadratic time.
+const MAX_SUGGESTION_BYTES: usize = 64;
+
+/// A key or an enum value that the format does not have.
+pub(super) struct Unknown<'a> {
+    kind: &'static str,
+    pub name: &'a str,
+    expected: Vec<&'a str>,
+}
+
+impl<'a> Unknown<'a> {
+    /// Parses serde's message, which has every name between backticks.
+    pub fn parse(message: &'a str) -> Option<Self> {
+        let (kind, rest) = match message.strip_prefix("unknown field `") {
+            Some(rest) => ("key", rest),
+            None => ("variant", message.strip_prefix("unknown variant `")?),
+        };
+        let (name, list) =
+            rest.rsplit_once("`, expected ").or_else(|| rest.rsplit_once("`, there are no "))?;
+        Some(Self { kind, name, expected: list.split('`').skip(1).step_by(2).collect() })
+    }
+
+    /// Returns the expected name that the author has probably mistyped.
+    pub fn closest(&self) -> Option<&'a str> {
+        let typed = self.name.to_lowercase();
+        let short = self.expected.iter().filter(|name| name.len().max(typed.len()) <= MAX_SUGGESTION_BYTES);
+        let distances = short.map(|name| (strsim::damerau_levenshtein(name, &typed), *name));
+        let close = distances.filter(|(distance, name)| *distance <= 1 + name.len().min(typed.len()) / 3);
+        close.min().map(|(_, name)| name)
+    }
+}
+
+impl fmt::Display for Unknown<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "unknown {} \"{}\"", self.kind, self.name)?;
+        if self.expected.is_empty() {
+            return Ok(());
+        }
+        write!(f, ", expected one of {}", self.expected.join(", "))
+    }
+}
+
 /// Rewrites a parser message, which must not include its position.
 pub(super) fn rewrite(message: &str) -> String {
     if let Some(rest) = message.strip_prefix("invalid type: ").or(message.strip_prefix("invalid value: "))

@@ -99,23 +99,33 @@ macro_rules! name {
 name!(
     /// A cluster name: a DNS label of at most 32 characters. It also names the DNS domain, network namespace and
     /// cgroup.
-    ClusterName, "cluster name", 32
+    ClusterName,
+    "cluster name",
+    32
 );
 name!(
     /// The name of a cluster's snapshot: a DNS label of at most 48 characters.
-    SnapshotName, "snapshot name", 48
+    SnapshotName,
+    "snapshot name",
+    48
 );
 name!(
     /// A node name: a DNS label of at most 48 characters. It is also the hostname and the engine member name.
-    NodeName, "node name", 48
+    NodeName,
+    "node name",
+    48
 );
 name!(
     /// The name of a recipe and its image: a DNS label of at most 48 characters.
-    ImageName, "image name", 48
+    ImageName,
+    "image name",
+    48
 );
 name!(
     /// The local name for a remote cluster: a DNS label of at most 63 characters.
-    RemoteName, "remote name", 63
+    RemoteName,
+    "remote name",
+    63
 );
 
 /// A MAC address, written as `02:00:00:00:00:01`. Hyphens are also accepted as separators.

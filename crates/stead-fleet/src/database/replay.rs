@@ -70,7 +70,7 @@ fn entries(segment: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     };
     while let Some((terms, after)) = batch(rest) {
         let (headers, mut data) = rest[16..].split_at(16 * terms.len());
-        for header in headers.chunks_exact(16) {
+        for header in headers.as_chunks::<16>().0 {
             let (entry, more) = data.split_at_checked(read_u32(header, 12)? as usize)?;
             entries.push((header[8], entry));
             data = more;

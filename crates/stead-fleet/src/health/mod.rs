@@ -314,7 +314,7 @@ fn expires(pem: &str) -> Option<Timestamp> {
 
 /// Formats a timestamp as a UTC date.
 pub fn format_date(at: Timestamp) -> String {
-    at.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d").to_string()
+    at.to_zoned_datetime(TimeZone::UTC).strftime("%Y-%m-%d").to_string()
 }
 
 #[cfg(test)]
@@ -334,7 +334,7 @@ mod tests {
         let member = |(name, special): &(&str, &[&str])| {
             let is = |what: &str| special.contains(&what);
             let at = NOW + if is("ahead") { 9 } else { 0 };
-            let date = Timestamp::from_second(at).unwrap().to_zoned(TimeZone::UTC);
+            let date = Timestamp::from_second(at).unwrap().to_zoned_datetime(TimeZone::UTC);
             let environment = Environment {
                 server_version: if is("old") { "6.0.3" } else { "6.0.4" }.into(),
                 ..Environment::default()

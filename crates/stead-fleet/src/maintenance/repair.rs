@@ -14,7 +14,7 @@ use crate::{
     },
     volumes::{Command, Leftover, Survey, VolumeError, Volumes},
 };
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use std::path::Path;
 use stead_core::{Failure, FailureKind};
 use stead_placement::snapshot::{Constraint, InstanceId, MemberName};
@@ -207,7 +207,7 @@ impl Run<'_> {
         self.journal.write(&Entry::Cleared {
             instance,
             member: leftover.member.clone(),
-            at_s: now_s(&Zoned::now),
+            at_s: now_s(&ZonedDateTime::now),
         })
     }
 

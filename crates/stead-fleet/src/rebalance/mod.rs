@@ -20,13 +20,13 @@ pub(crate) use run::{check_records, wait_for_window};
 
 pub use stead_instance::mover::{MoveMethod, Outcome, move_method};
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 use stead_instance::mover;
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
 /// Returns the current time in the time zone of the maintenance windows.
-pub type Clock<'a> = &'a dyn Fn() -> Zoned;
+pub type Clock<'a> = &'a dyn Fn() -> ZonedDateTime;
 
 /// Returns the current Unix time.
 pub(crate) fn now_s(clock: Clock<'_>) -> u64 {
@@ -116,7 +116,7 @@ pub enum Event {
     /// No maintenance window is open.
     OutsideWindows {
         /// Start of the next window.
-        opens: Zoned,
+        opens: ZonedDateTime,
         /// Whether the run waits for that window or exits.
         waits: bool,
     },

@@ -15,7 +15,7 @@ use crate::{
     scriptlet::installed::Installed,
     shell::Shell,
 };
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use std::{path::Path, time::Duration};
 use stead_core::{
     Failure, FailureKind,
@@ -233,7 +233,7 @@ pub(crate) async fn wait_for_window(
     stop: &mut watch::Receiver<bool>,
     emit: &impl Fn(Event),
 ) -> StartWindow {
-    let mut told: Option<Zoned> = None;
+    let mut told: Option<ZonedDateTime> = None;
     loop {
         let now = clock();
         let opens = match window::state_at(request.windows, &now) {

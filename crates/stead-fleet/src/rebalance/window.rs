@@ -3,7 +3,7 @@
 //! This module parses ranges such as `22:00-06:00` and evaluates them across daylight saving changes. The caller
 //! supplies the current time.
 
-use jiff::{Span, Zoned, civil::Time};
+use jiff::{Span, ZonedDateTime, civil::Time};
 use std::{fmt, str::FromStr};
 
 /// A daily time range, which may span midnight.
@@ -28,11 +28,11 @@ pub enum WindowState {
     Open {
         /// The time at which the window closes, counting adjacent windows as one. Check again at that time, because the
         /// windows may cover the entire day.
-        until: Zoned,
+        until: ZonedDateTime,
     },
     Closed {
         /// The start of the next window.
-        until: Zoned,
+        until: ZonedDateTime,
     },
 }
 
@@ -64,14 +64,14 @@ impl fmt::Display for Window {
 ///
 /// When the clocks go forward, a skipped time is shifted forward by the length of the gap. When the clocks go back, a
 /// repeated time refers to its first occurrence.
-pub fn state_at(windows: &[Window], now: &Zoned) -> Option<WindowState> {
-    let mut spans: Vec<(Zoned, Zoned)> = windows
+pub fn state_at(windows: &[Window], now: &ZonedDateTime) -> Option<WindowState> {
+    let mut spans: Vec<(ZonedDateTime, ZonedDateTime)> = windows
         .iter()
         .flat_map(|w| (-1..=1).filter_map(|days| w.on(now, days)))
         .filter(|(from, to)| from < to)
         .collect();
     spans.sort();
-    let inside = |moment: &Zoned| {
+    let inside = |moment: &ZonedDateTime| {
         spans.iter().filter(|(from, to)| from <= moment && moment < to).map(|(_, to)| to).max().cloned()
     };
     if let Some(mut until) = inside(now) {
@@ -87,11 +87,12 @@ pub fn state_at(windows: &[Window], now: &Zoned) -> Option<WindowState> {
 impl Window {
     /// Returns the start and end of this window on the day that is `days` days after `now`. Returns `None` if that date
     /// is out of range.
-    fn on(&self, now: &Zoned, days: i32) -> Option<(Zoned, Zoned)> {
+    fn on(&self, now: &ZonedDateTime, days: i32) -> Option<(ZonedDateTime, ZonedDateTime)> {
         let first = now.date().checked_add(Span::new().days(days)).ok()?;
         let last = if self.to <= self.from { first.tomorrow().ok()? } else { first };
         let zone = now.time_zone();
-        let at = |date: jiff::civil::Date, time: Time| date.to_datetime(time).to_zoned(zone.clone()).ok();
+        let at =
+            |date: jiff::civil::Date, time: Time| date.to_datetime(time).to_zoned_datetime(zone.clone()).ok();
         Some((at(first, self.from)?, at(last, self.to)?))
     }
 }
@@ -172,7 +173,7 @@ mod tests {
                 minutes.iter().filter_map(|(a, b)| format!("{}-{}", clock(*a), clock(*b)).parse().ok()).collect();
             prop_assume!(!all.is_empty());
             let zone = jiff::tz::TimeZone::get("Europe/Berlin").unwrap();
-            let now = jiff::Timestamp::from_second(1_770_000_000 + s).unwrap().to_zoned(zone);
+            let now = jiff::Timestamp::from_second(1_770_000_000 + s).unwrap().to_zoned_datetime(zone);
             match state_at(&all, &now).unwrap() {
                 WindowState::Closed { until } => {
                     prop_assert!(until > now);

@@ -1,6 +1,6 @@
 //! Tests of rebalancing on a fake cluster, including crashes, outages and maintenance windows.
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::{
     cell::RefCell,
@@ -55,7 +55,7 @@ pub async fn planned(client: &Client) -> Plan {
 async fn rebalance(client: &Client, dir: &Path, limits: Limits, emit: impl Fn(Event)) -> [Summary; 2] {
     let (journal, state) = Journal::open(dir, CLUSTER).unwrap();
     let (_keep, stop) = watch::channel(false);
-    let run = Executor::new(client, journal, &state, limits, &Zoned::now, stop, emit);
+    let run = Executor::new(client, journal, &state, limits, &ZonedDateTime::now, stop, emit);
     let resumed = run.resume(state.unfinished).await.unwrap();
     [resumed, run.run(CLUSTER, &planned(client).await, StartWindow::Always).await.unwrap()]
 }
@@ -117,7 +117,7 @@ async fn running_moves_finish_when_the_journal_is_full() {
     };
     let (_keep, stop) = watch::channel(false);
     let limits = Limits { parallel: 3, ..Limits::default() };
-    let run = Executor::new(&client, journal, &state, limits, &Zoned::now, stop, fill);
+    let run = Executor::new(&client, journal, &state, limits, &ZonedDateTime::now, stop, fill);
     let error = run.run(CLUSTER, &planned(&client).await, StartWindow::Always).await.unwrap_err();
     assert!(error.to_string().contains("cannot write"), "{error}");
     assert_power_states(&fake);
@@ -258,7 +258,7 @@ async fn interrupt_finishes_the_running_move_and_starts_no_other() {
         journal,
         &JournalState::default(),
         Limits::default(),
-        &Zoned::now,
+        &ZonedDateTime::now,
         stop,
         |event| {
             if let Event::Started { .. } = event {
@@ -282,7 +282,7 @@ async fn no_move_starts_after_the_window_closes() {
     let events = RefCell::new(0);
     let emit = |_| *events.borrow_mut() += 1;
     // The clock jumps forward by an hour when the first move starts.
-    let began = Zoned::now();
+    let began = ZonedDateTime::now();
     let clock = || &began + Duration::from_secs(if *events.borrow() > 0 { 3600 } else { 0 });
     let run =
         Executor::new(&client, journal, &JournalState::default(), Limits::default(), &clock, stop, emit);
@@ -310,7 +310,7 @@ async fn rebalance_in_windows(
     turns: &[(&str, &str)],
     stop: watch::Receiver<bool>,
 ) -> (Vec<String>, Summary) {
-    let at = |time: &str| -> Zoned { format!("2026-11-21T{time}+00:00[UTC]").parse().unwrap() };
+    let at = |time: &str| -> ZonedDateTime { format!("2026-11-21T{time}+00:00[UTC]").parse().unwrap() };
     let (clock, turns) = (RefCell::new(at(time)), RefCell::new(turns.to_vec()));
     let (client, dir) = (fake.client(), tempfile::tempdir().unwrap());
     let windows: Vec<_> = windows.iter().map(|w| w.parse().unwrap()).collect();

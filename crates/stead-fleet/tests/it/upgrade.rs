@@ -2,7 +2,7 @@
 
 use crate::safety::{placement_of, request, unbalanced_cluster};
 use futures_util::future::BoxFuture;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -117,7 +117,7 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
         request,
         timeout,
         check_storage: true,
-        clock: &Zoned::now,
+        clock: &ZonedDateTime::now,
         emit: &|_| has_begun.set(true),
     };
     let options = UpgradeOptions { reboot: true, ..UpgradeOptions::default() };
@@ -230,7 +230,7 @@ impl<'a> Operator<'a> {
     }
 }
 
-fn noon() -> Zoned {
+fn noon() -> ZonedDateTime {
     "2026-12-01T12:00[UTC]".parse().unwrap()
 }
 

@@ -1,10 +1,10 @@
 //! Blobs that are being downloaded. Their data survives a kill, so that the next download can resume.
 
 use crate::{
+    digest::HashWriter,
     error::{IoContext, Result},
     store::Store,
 };
-use sha2::{Digest as _, Sha256};
 use std::{
     fs,
     fs::{File, Permissions},
@@ -22,8 +22,7 @@ pub(crate) struct Partial<'a> {
     blob: &'a Artifact,
     path: PathBuf,
     file: File,
-    hash: Sha256,
-    length: u64,
+    hash: HashWriter<io::Sink>,
 }
 
 impl Store {
@@ -54,10 +53,10 @@ impl Store {
         // A kill during `commit` can leave the file read-only.
         let _ = fs::set_permissions(&path, Permissions::from_mode(0o600));
         let file = File::options().read(true).append(true).create(true).open(&path).at("open", &path)?;
-        let mut hash = Sha256::new();
+        let mut hash = HashWriter::new(io::sink());
         let length =
             io::copy(&mut BufReader::with_capacity(256 << 10, &file), &mut hash).at("read", &path)?;
-        let mut partial = Partial { store: self, blob, path, file, hash, length };
+        let mut partial = Partial { store: self, blob, path, file, hash };
         if length > blob.size.0 {
             partial.clear()?;
         }
@@ -67,26 +66,24 @@ impl Store {
 
 impl Partial<'_> {
     pub fn length(&self) -> u64 {
-        self.length
+        self.hash.length()
     }
 
     pub fn append(&mut self, bytes: &[u8]) -> Result<()> {
         self.file.write_all(bytes).at("write", &self.path)?;
-        self.hash.update(bytes);
-        self.length += bytes.len() as u64;
-        Ok(())
+        self.hash.write_all(bytes).at("hash", &self.path)
     }
 
     pub fn clear(&mut self) -> Result<()> {
-        (self.hash, self.length) = (Sha256::new(), 0);
+        self.hash = HashWriter::new(io::sink());
         self.file.set_len(0).at("truncate", &self.path)
     }
 
     /// Moves the file into the store if it has the blob's size and digest, and otherwise deletes it. Returns whether
     /// the blob was stored.
     pub fn commit(self) -> Result<bool> {
-        let found = Digest::from_bytes(&self.hash.finalize().into());
-        if found != self.blob.digest || self.length != self.blob.size.0 {
+        let (_, found, length) = self.hash.finish();
+        if found != self.blob.digest || length != self.blob.size.0 {
             return fs::remove_file(&self.path).at("remove", &self.path).map(|()| false);
         }
         self.store.install(&self.path, &found).map(|()| true)

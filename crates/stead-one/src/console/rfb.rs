@@ -61,12 +61,10 @@ pub fn response(password: &str, challenge: &[u8; 16]) -> [u8; 16] {
     }
     let cipher = Des::new(&key.into());
     let mut answer = *challenge;
-    for block in answer.chunks_exact_mut(8) {
-        let mut bytes = [0; 8];
-        bytes.copy_from_slice(block);
-        let mut unit: Block<Des> = bytes.into();
+    for block in answer.as_chunks_mut::<8>().0 {
+        let mut unit: Block<Des> = (*block).into();
         cipher.encrypt_block(&mut unit);
-        block.copy_from_slice(&unit);
+        *block = unit.into();
     }
     answer
 }
@@ -176,7 +174,7 @@ pub fn parse_message(bytes: &mut Vec<u8>) -> Result<Option<ClientMessage>, Proto
                 return Err(ProtocolError("too many encodings"));
             }
             let Some(list) = bytes.get(4..4 + 4 * count) else { return Ok(None) };
-            let list = list.chunks_exact(4).map(|c| i32::from_be_bytes([c[0], c[1], c[2], c[3]])).collect();
+            let list = list.as_chunks().0.iter().copied().map(i32::from_be_bytes).collect();
             (4 + 4 * count, ClientMessage::SetEncodings(list))
         }
         3 => (

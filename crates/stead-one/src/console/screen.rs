@@ -251,7 +251,7 @@ fn parse_psf1(file: &[u8]) -> HashMap<char, Glyph> {
         return found;
     }
     let (glyphs, table) = rest.split_at(count * size);
-    let mut units = table.chunks_exact(2).map(|u| u16::from_le_bytes([u[0], u[1]]));
+    let mut units = table.as_chunks().0.iter().copied().map(u16::from_le_bytes);
     for glyph in glyphs.chunks_exact(size) {
         let glyph = Glyph::try_from(glyph).unwrap_or_default();
         let mut sequences = false;

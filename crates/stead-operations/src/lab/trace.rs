@@ -81,8 +81,8 @@ pub async fn trace(
         let mut outcome = nodes.outcome(&journey, port).await;
         outcome.arrives |= reply == Reply::Accepted;
         // Many UDP servers ignore a datagram that they do not understand.
-        outcome.reply =
-            Some(reply).filter(|_| endpoint.port.is_some() && !(request.udp && reply == Reply::None));
+        let is_silent_udp = request.udp && reply == Reply::None;
+        outcome.reply = (endpoint.port.is_some() && !is_silent_udp).then_some(reply);
         if has_left || outcome.arrives || outcome.reply == Some(Reply::Refused) {
             connections.push((journey, outcome));
         }

@@ -124,8 +124,8 @@ fn groups_are_repaired_before_balance() {
     i2: n1 -> n0 (balance) after [0]
     imbalance 1.20 -> 1.20, bound 1.20
     ");
-    for n in 2..4 {
-        group(&mut s.instances[n], "web", "compact", "preferred");
+    for instance in &mut s.instances[2..4] {
+        group(instance, "web", "compact", "preferred");
     }
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @r"
     refused: instances of the strictly spread group web share a member: impossible: the group has 4 instances but only 3 eligible members

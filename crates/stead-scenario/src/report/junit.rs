@@ -2,7 +2,7 @@
 
 use super::{Report, RunReport};
 use crate::checks::Verdict;
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use stead_core::text::{one_line, printable};
 
 /// Escapes the characters that XML cannot have.
@@ -14,7 +14,7 @@ impl Report {
     /// An inconclusive check is an error, so that it does not count as a pass.
     pub fn to_junit(&self) -> String {
         let document = html! {
-            (PreEscaped(r#"<?xml version="1.0" encoding="UTF-8"?>"#)) "\n"
+            (Html::from_already_escaped_const(r#"<?xml version="1.0" encoding="UTF-8"?>"#)) "\n"
             testsuites name=(xml(&self.scenario)) {
                 @for run in &self.runs {
                     @let suite = format!("{} seed {}", self.scenario, run.seed);
@@ -42,7 +42,7 @@ fn count(run: &RunReport, verdict: Verdict) -> usize {
     run.findings.iter().filter(|finding| finding.verdict == verdict).count()
 }
 
-fn case(suite: &str, name: &str, verdict: Verdict, summary: &str, details: &str) -> Markup {
+fn case(suite: &str, name: &str, verdict: Verdict, summary: &str, details: &str) -> Html {
     let message = xml(&one_line(summary));
     let details = xml(details);
     html! {

@@ -6,7 +6,7 @@ use crate::{
     checks::Finding,
     history::{Operation, Outcome},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeSet;
 use stead_core::text::{excerpt, one_line};
 
@@ -35,7 +35,7 @@ struct Bar {
 }
 
 /// Draws nothing unless the finding blames one operation.
-pub(super) fn draw(finding: &Finding) -> Markup {
+pub(super) fn draw(finding: &Finding) -> Html {
     let Some(culprit) = finding.culprit else { return html! {} };
     let operations = &finding.operations;
     let labels: Vec<String> = operations.iter().map(label).collect();

@@ -75,7 +75,7 @@ pub struct RunReport {
     pub exits: usize,
     /// A drawing in SVG, which is much smaller than the history.
     #[serde(skip)]
-    timeline: maud::Markup,
+    timeline: Option<maud::Html>,
     /// Each node's log lines around the findings, exits and restarts.
     #[serde(skip)]
     pub(crate) logs: Excerpts,
@@ -192,7 +192,7 @@ impl RunReport {
             start_us: history.start_us.unwrap_or_default(),
             stopped_us: history.stopped_us,
             exits: exits::unexplained(history).count(),
-            timeline: timeline::draw(history, &findings),
+            timeline: history.start_us.map(|start_us| timeline::draw(history, start_us, &findings)),
             logs: Excerpts::new(),
             findings,
         }

@@ -5,7 +5,7 @@ use crate::{
     checks::{Finding, Verdict, counted},
     logs::{Excerpts, Row},
 };
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use std::cmp::Reverse;
 use stead_core::text::{one_line, printable};
 
@@ -24,7 +24,7 @@ impl Report {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width";
                     title { (one_line(self.headline())) }
-                    style { (PreEscaped(include_str!("page.css"))) }
+                    style { (Html::from_already_escaped_const(include_str!("page.css"))) }
                 }
                 body {
                     h1.(self.verdict.to_string()) { (one_line(self.headline())) }
@@ -54,11 +54,11 @@ impl Report {
     }
 }
 
-fn verdict(verdict: Verdict) -> Markup {
+fn verdict(verdict: Verdict) -> Html {
     html! { span.(verdict.to_string()) { (verdict) } }
 }
 
-fn overview(runs: &[RunReport], shown: &[&RunReport]) -> Markup {
+fn overview(runs: &[RunReport], shown: &[&RunReport]) -> Html {
     html! {
         table {
             tr { th { "Seed" } th { "Verdict" } th { "Faults" } th { "Finding" } }
@@ -77,10 +77,10 @@ fn overview(runs: &[RunReport], shown: &[&RunReport]) -> Markup {
     }
 }
 
-fn section(run: &RunReport) -> Markup {
+fn section(run: &RunReport) -> Html {
     html! {
-        @if !run.timeline.0.is_empty() {
-            (run.timeline)
+        @if let Some(timeline) = &run.timeline {
+            (timeline)
             p.legend {
                 span { "Latency of each operation:" }
                 span.ok { "● succeeded" } span.failed { "■ failed" } span.inconclusive { "● unknown" }
@@ -104,7 +104,7 @@ fn section(run: &RunReport) -> Markup {
     }
 }
 
-fn workload_section(run: &RunReport, workload: &WorkloadReport) -> Markup {
+fn workload_section(run: &RunReport, workload: &WorkloadReport) -> Html {
     html! {
         p { code { (one_line(&workload.name)) } ": " (workload.summary()) }
         table.lines {
@@ -119,7 +119,7 @@ fn workload_section(run: &RunReport, workload: &WorkloadReport) -> Markup {
     }
 }
 
-fn finding_section(run: &RunReport, finding: &Finding) -> Markup {
+fn finding_section(run: &RunReport, finding: &Finding) -> Html {
     html! {
         h3 { (one_line(&finding.check)) ": " (verdict(finding.verdict)) }
         p.summary { (printable(&finding.summary)) }
@@ -137,7 +137,7 @@ fn finding_section(run: &RunReport, finding: &Finding) -> Markup {
 }
 
 /// Times are shown as seconds since `zero_us`.
-fn logs(title: &str, excerpts: &Excerpts, zero_us: u64) -> Markup {
+fn logs(title: &str, excerpts: &Excerpts, zero_us: u64) -> Html {
     let time = |time_us: i64| format!("{:.2} s", (time_us as f64 - zero_us as f64) / 1e6);
     html! {
         @if !excerpts.is_empty() { h3 { (title) } }

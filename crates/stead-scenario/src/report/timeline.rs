@@ -5,7 +5,7 @@ use crate::{
     checks::{Finding, availability, exits},
     history::{History, Operation, Outcome},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::{cmp::Reverse, collections::BTreeSet, fmt::Write};
 use stead_core::text::{excerpt, one_line};
 
@@ -46,8 +46,7 @@ struct Plot<'a> {
     operations: Vec<&'a Operation>,
 }
 
-pub(super) fn draw(history: &History, findings: &[Finding]) -> Markup {
-    let Some(start_us) = history.start_us else { return html! {} };
+pub(super) fn draw(history: &History, start_us: u64, findings: &[Finding]) -> Html {
     let ends = history.operations.iter().filter_map(|operation| operation.end_us);
     let axis = Axis { start_us, end_us: ends.fold(history.stopped_us.max(start_us + 1), u64::max) };
     let bands = bands(history, axis);
@@ -85,7 +84,7 @@ impl Axis {
         (LEFT + elapsed_us as f64 / (self.end_us - self.start_us) as f64 * (RIGHT - LEFT)).round()
     }
 
-    fn draw(self, y: f64) -> Markup {
+    fn draw(self, y: f64) -> Html {
         let total_s = (self.end_us - self.start_us) / 1_000_000;
         let mut ticks_s = [1, 2, 5, 10, 30, 60, 300, 1800].into_iter();
         let tick_s = ticks_s.find(|tick| total_s / tick < 16).unwrap_or(total_s / 10);
@@ -122,7 +121,7 @@ fn nodes_with_events(history: &History) -> BTreeSet<&str> {
 }
 
 /// Draws the starts of a node's services, and the exits that no fault caused.
-fn events(history: &History, node: &str, axis: Axis, y: f64) -> Markup {
+fn events(history: &History, node: &str, axis: Axis, y: f64) -> Html {
     let starts = history.services.iter().flat_map(|services| &services.starts);
     html! {
         text x=(LEFT - 8.0) y=(y + 4.0) text-anchor="end" { (excerpt(&one_line(node), MAX_NODE_BYTES)) }
@@ -185,7 +184,7 @@ impl Plot<'_> {
         path
     }
 
-    fn draw(&self, findings: &[Finding], axis: Axis, bottom: f64) -> Markup {
+    fn draw(&self, findings: &[Finding], axis: Axis, bottom: f64) -> Html {
         let evidence = findings.iter().flat_map(|finding| &finding.operations);
         html! {
             text.title x=(LEFT) y=(bottom - PLOT_HEIGHT - 8.0) { (self.title) }

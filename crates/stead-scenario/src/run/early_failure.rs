@@ -27,7 +27,7 @@ pub(super) async fn watch(shell: &Shell<'_>, journal: &Journal<'_>) -> Infallibl
             journal.mark(|history, _| history.lost_disks = lost_disks);
             if let Some(check) = failed_check(&scenario, journal).await {
                 journal.set_certain_failure(check);
-                return pending().await;
+                pending::<!>().await;
             }
         }
         pause = MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR);

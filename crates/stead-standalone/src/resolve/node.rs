@@ -30,7 +30,7 @@ pub(super) fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic
     let is_guest_nic = |nic: &&Nic| sees_management_nic || !matches!(nic.link, Link::Management(_));
     for (at, nic) in nics.iter().filter(is_guest_nic).enumerate() {
         let mut interface = Interface {
-            mac: Some(nic.mac).filter(|_| backend.has_kernel()),
+            mac: backend.has_kernel().then_some(nic.mac),
             dhcp: true,
             accept_ra: true,
             ..Interface::named(format!("eth{at}"))

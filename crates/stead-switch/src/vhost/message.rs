@@ -146,7 +146,7 @@ impl Request {
             VHOST_USER_SET_VRING_ADDR => {
                 let (ring, flags) = (payload.vring_index()?, payload.u32()?);
                 let (desc_table, used_ring, avail_ring) = (payload.u64()?, payload.u64()?, payload.u64()?);
-                let log = Some(payload.u64()?).filter(|_| flags & VHOST_VRING_F_LOG != 0);
+                let log = (flags & VHOST_VRING_F_LOG != 0).then_some(payload.u64()?);
                 Self::SetVringAddr(ring, VringAddr { desc_table, avail_ring, used_ring, log })
             }
             VHOST_USER_SET_VRING_BASE => Self::SetVringBase(payload.vring_index()?, payload.u32()?),

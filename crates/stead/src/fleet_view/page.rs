@@ -2,7 +2,7 @@
 
 use super::{balance, copies, quorum, ratio, share_text, shares};
 use crate::hints::Hints;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use std::collections::BTreeMap;
 use stead_fleet::health::{
     Level,
@@ -25,7 +25,7 @@ pub fn text(overview: &Overview, hints: &Hints) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (overview.name) ": " (health.verdict()) }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 header {
@@ -57,7 +57,7 @@ pub fn text(overview: &Overview, hints: &Hints) -> String {
 
 /// Renders Stead's own advice, with its commands completed and shown as code. Names and the engine's messages must not
 /// pass through here, because their backticks are not markup.
-fn advice(text: &str, hints: &Hints) -> Markup {
+fn advice(text: &str, hints: &Hints) -> Html {
     let Some((before, quoted, after)) = split_at_command(text) else { return html! { (text) } };
     let command = hints.complete(quoted);
     html! { (before) code { (&command[1..command.len() - 1]) } (advice(after, hints)) }
@@ -73,7 +73,7 @@ fn split_at_command(text: &str) -> Option<(&str, &str, &str)> {
 }
 
 /// Explains the colours and borders. Without a plan, the page has no bars or instances.
-fn legend(overview: &Overview) -> Markup {
+fn legend(overview: &Overview) -> Html {
     let swatches = |entries: [(&str, &str); 3]| {
         html! { dd { @for (class, meaning) in entries { span.key { span class={ "swatch " (class) } {} (meaning) } } } }
     };
@@ -105,7 +105,7 @@ fn class(level: Level) -> &'static str {
     }
 }
 
-fn card(overview: &Overview, member: &MemberView) -> Markup {
+fn card(overview: &Overview, member: &MemberView) -> Html {
     let worst = overview.problems_of(&member.name).map(|p| p.level).max().unwrap_or(Level::Healthy);
     html! {
         article {
@@ -118,7 +118,7 @@ fn card(overview: &Overview, member: &MemberView) -> Markup {
 }
 
 /// Says whether a member or a failure domain can be lost.
-fn loss(overview: &Overview, is_own: impl Fn(&Loss) -> bool) -> Markup {
+fn loss(overview: &Overview, is_own: impl Fn(&Loss) -> bool) -> Html {
     let own = overview.health.inspection.losses.iter().find(|loss| is_own(&loss.instances));
     html! {
         @if let Some(loss) = own {
@@ -128,7 +128,7 @@ fn loss(overview: &Overview, is_own: impl Fn(&Loss) -> bool) -> Markup {
 }
 
 /// Renders the usage of one resource before and after the plan.
-fn bars(load: &Load) -> Markup {
+fn bars(load: &Load) -> Html {
     let (now, planned) = shares(load);
     let amounts = format!("{} of {}", load.resource.show(load.now), load.resource.show(load.usable));
     let bar = |class: &str, percent: u64| {
@@ -144,7 +144,7 @@ fn bars(load: &Load) -> Markup {
     }
 }
 
-fn chip(instance: &InstanceView) -> Markup {
+fn chip(instance: &InstanceView) -> Html {
     let class = [("runs", instance.is_running), ("vm", instance.is_vm), ("goes", instance.target.is_some())];
     let class: Vec<&str> = class.into_iter().filter(|(_, is_so)| *is_so).map(|(class, _)| class).collect();
     let title = if instance.is_running { "running" } else { "stopped" };
@@ -155,7 +155,7 @@ fn chip(instance: &InstanceView) -> Markup {
     }
 }
 
-fn moves(plan: &PlanView, hints: &Hints) -> Markup {
+fn moves(plan: &PlanView, hints: &Hints) -> Html {
     html! {
         section.plan {
             h2 { "Balance" }

@@ -2,7 +2,7 @@
 
 use super::picture::Picture;
 use crate::output::size;
-use maud::{DOCTYPE, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ pub fn text(name: &str, picture: &Picture<'_>) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (name) }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 h1 { (name) }
@@ -65,7 +65,7 @@ pub fn text(name: &str, picture: &Picture<'_>) -> String {
                 button value="0" { "Fit" }
                 main { (picture.svg()) }
                 p #faults {}
-                script { (PreEscaped(SCRIPT)) }
+                script { (Html::from_already_escaped_const(SCRIPT)) }
             }
         }
     };

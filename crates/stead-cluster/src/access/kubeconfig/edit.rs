@@ -47,15 +47,15 @@ impl<'a> Document<'a> {
             let (event, span) = event.ok()?;
             let mut node = Node { range: span.byte_range().unwrap_or_default(), ..Node::default() };
             match event {
-                Event::Comment(..) => {
+                Event::Comment { .. } => {
                     comments.push(node.range);
                     continue;
                 }
-                Event::MappingStart(style, ..) | Event::SequenceStart(style, ..) => {
+                Event::MappingStart { style, .. } | Event::SequenceStart { style, .. } => {
                     open.push(Node { is_flow: style == StructureStyle::Flow, ..node });
                     continue;
                 }
-                Event::MappingEnd | Event::SequenceEnd => {
+                Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
                     let end = node.range.end;
                     node = open.pop()?;
                     // The event that ends a block comes after any comments that follow it.
@@ -67,8 +67,8 @@ impl<'a> Document<'a> {
                         _ => end,
                     };
                 }
-                Event::Scalar(value, ..) => node.scalar = Some(value.into_owned()),
-                Event::Alias(_) => {}
+                Event::Scalar { value, .. } => node.scalar = Some(value.into_owned()),
+                Event::Alias { .. } => {}
                 _ => continue,
             }
             open.last_mut()?.children.push(node);

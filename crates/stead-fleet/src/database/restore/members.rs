@@ -105,7 +105,7 @@ impl<'a> Members<'a> {
 
     /// Stages the SQL that adjusts the backup. `file` contains `sql`.
     pub async fn stage_patch(&self, sql: &str, file: &Path) -> Result<(), RestoreError> {
-        let argv = script(PATCH_SCRIPT, &format!("{:x}", Sha256::digest(sql)));
+        let argv = script(PATCH_SCRIPT, &stead_os::hex(&Sha256::digest(sql)));
         let uploads = self.daemons.keys().map(|member| self.upload(member, "adjust the backup", &argv, file));
         try_join_all(uploads).await.map(drop)
     }

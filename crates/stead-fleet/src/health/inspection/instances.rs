@@ -39,7 +39,7 @@ impl Inspector<'_> {
             let is_moving = problem.level == Critical
                 && self.attempt("operations", is_busy(self.options.client, &id.project, &id.name)).await
                     == Some(true);
-            confirmed.extend(Some(problem).filter(|_| !is_moving));
+            confirmed.extend((!is_moving).then_some(problem));
         }
         confirmed
     }

@@ -30,7 +30,7 @@ use crate::{
     shell::{MEMBER, ShellError, WRONG_HOST_HINT, check_substitution, run_user_command_locally},
     volumes::Volumes,
 };
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use serde::Serialize;
 use std::{collections::BTreeSet, time::Duration};
 use stead_core::{
@@ -361,7 +361,11 @@ fn end_interrupted_moves(
     let Ok((mut journal, past)) = Journal::open(request.journals, cluster) else { return Ok(()) };
     for unfinished in past.unfinished.iter().filter(|m| instances.contains(&m.planned.instance)) {
         let reason = "a failover has moved it".to_owned();
-        journal.write(&Entry::Failed { number: unfinished.number, reason, at_s: now_s(&Zoned::now) })?;
+        journal.write(&Entry::Failed {
+            number: unfinished.number,
+            reason,
+            at_s: now_s(&ZonedDateTime::now),
+        })?;
     }
     Ok(())
 }

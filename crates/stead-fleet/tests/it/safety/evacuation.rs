@@ -1,7 +1,7 @@
 //! Tests that an evacuation continues with the other instances when one instance cannot be moved, stopped or started.
 
 use super::{BALANCE, drain, placement_of, rebalance, rebalanced, request, unbalanced_cluster};
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use std::{path::Path, time::Duration};
 use stead_fleet::{
     instance::power::Power,
@@ -32,10 +32,10 @@ pub(super) async fn on_node1(fake: &Fake, dir: &Path, command: Command) -> Resul
     let member = "node1".into();
     match command {
         Command::Evacuate { stop } => {
-            Box::pin(evacuation::evacuate(request, &member, stop, &Zoned::now, stopping, &drop)).await
+            Box::pin(evacuation::evacuate(request, &member, stop, &ZonedDateTime::now, stopping, &drop)).await
         }
         Command::Restore => {
-            Box::pin(evacuation::restore(request, &member, &Zoned::now, stopping, &drop)).await
+            Box::pin(evacuation::restore(request, &member, &ZonedDateTime::now, stopping, &drop)).await
         }
     }
 }
@@ -62,7 +62,7 @@ async fn restore_waits_for_a_member_that_misses_a_heartbeat() {
     let first = std::sync::Once::new();
     let clock = || {
         first.call_once(|| fake.set_online("node1", false));
-        Zoned::now()
+        ZonedDateTime::now()
     };
     let waited = std::cell::Cell::new(false);
     let emit = |event| {
@@ -176,7 +176,7 @@ async fn a_missed_heartbeat_does_not_make_instances_unmovable() {
     // The clock is read between the check of the member's status and the plan.
     let clock = || {
         fake.set_online("node1", false);
-        Zoned::now()
+        ZonedDateTime::now()
     };
     let on_wait = |_| fake.set_online("node1", true);
     let (request, member) = (request(&client, &policy, &limits, dir.path()), "node1".into());

@@ -2,7 +2,7 @@
 
 use super::{placement_of, request, site};
 use futures_util::future::BoxFuture;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use stead_fleet::{
     liveness::HostFacts,
     maintenance::evacuation::{
@@ -102,7 +102,9 @@ async fn bring_back(fake: &Fake) {
     let (client, policy, limits, dir) =
         (fake.client(), Policy::default(), Limits::default(), tempfile::tempdir().unwrap());
     let (request, (_keep, stop)) = (request(&client, &policy, &limits, dir.path()), watch::channel(false));
-    assert!(Box::pin(restore(request, &"node3".into(), &Zoned::now, stop, &drop)).await.unwrap().is_done);
+    assert!(
+        Box::pin(restore(request, &"node3".into(), &ZonedDateTime::now, stop, &drop)).await.unwrap().is_done
+    );
 }
 
 fn changes(fake: &Fake) -> Vec<String> {

@@ -7,7 +7,7 @@ mod failover;
 mod site;
 
 use crate::rebalance::{CLUSTER, planned};
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use std::{
     cell::RefCell,
     num::NonZeroU64,
@@ -91,7 +91,7 @@ pub async fn rebalance(
     let events = RefCell::new(Vec::new());
     let request = request(client, policy, &limits, dir);
     let emit = |event| events.borrow_mut().push(event);
-    let report = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, emit).await;
+    let report = stead_fleet::rebalance::rebalance(request, &ZonedDateTime::now, stop, emit).await;
     (report, events.into_inner())
 }
 
@@ -149,7 +149,7 @@ async fn ephemeral_instances_are_not_destroyed() {
     }
     let (journal, state) = Journal::open(dir.path(), CLUSTER).unwrap();
     let (_keep, stop) = watch::channel(false);
-    let run = Executor::new(&client, journal, &state, Limits::default(), &Zoned::now, stop, |_| {});
+    let run = Executor::new(&client, journal, &state, Limits::default(), &ZonedDateTime::now, stop, |_| {});
     let summary = run.run(CLUSTER, &plan, StartWindow::Always).await.unwrap();
     let refused = |o: &Outcome| matches!(o, Outcome::Failed(reason) if reason.contains("stopping it for a move would delete it"));
     assert!(summary.count(refused) > 0, "{summary:?}");
@@ -419,7 +419,7 @@ async fn instance_that_stops_late_is_restarted() {
             fake.set_status("default", "c0", "Stopped");
         }
     };
-    let report = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, emit).await.unwrap();
+    let report = stead_fleet::rebalance::rebalance(request, &ZonedDateTime::now, stop, emit).await.unwrap();
     assert!(
         matches!(&report.summary.moves[..], [(_, Outcome::Failed(reason))] if reason.contains("did not stop within 1 s")),
         "{report:?}"
@@ -464,7 +464,8 @@ async fn failures_survive_replanning() {
             fake.remove_instance("default", "c0");
         }
     };
-    let summary = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, emit).await.unwrap().summary;
+    let summary =
+        stead_fleet::rebalance::rebalance(request, &ZonedDateTime::now, stop, emit).await.unwrap().summary;
     let failed: Vec<&str> = summary.moves.iter().map(|(m, _)| m.instance.name.as_str()).collect();
     assert_eq!(failed, ["c0"], "{summary:?}");
     assert!(!summary.is_success());
@@ -600,7 +601,8 @@ async fn nothing_is_stopped_if_the_target_pool_filled_up() {
     let (policy, limits) = (drain("node1"), Limits::default());
     let request = request(&client, &policy, &limits, dir.path());
     let (_keep, stop) = watch::channel(false);
-    let summary = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, fills).await.unwrap().summary;
+    let summary =
+        stead_fleet::rebalance::rebalance(request, &ZonedDateTime::now, stop, fills).await.unwrap().summary;
     let reason = "the target has 100 MiB free in pool default, but the instance needs 300 MiB";
     assert_eq!(summary.moves[0].1, Outcome::Failed(reason.into()));
     assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));

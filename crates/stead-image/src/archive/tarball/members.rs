@@ -488,7 +488,7 @@ impl<R: Read> Members<R> {
             }
             numbers.push(number);
         }
-        Ok(numbers[1..].chunks_exact(2).map(|pair| (pair[0], pair[1])).collect())
+        Ok(numbers[1..].as_chunks().0.iter().map(|&[offset, length]| (offset, length)).collect())
     }
 }
 
@@ -512,7 +512,7 @@ fn header_map(local: &Records) -> Option<Vec<(u64, u64)>> {
     if numbers.len() % 2 == 1 || (numbers.is_empty() && value(local, "GNU.sparse.numblocks") != Some(b"0")) {
         return None;
     }
-    Some(numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect())
+    Some(numbers.as_chunks().0.iter().map(|&[offset, length]| (offset, length)).collect())
 }
 
 /// Parses pax records of the form `LENGTH KEY=VALUE\n`, where the length covers the entire record.

@@ -732,7 +732,7 @@ mod tests {
                 ("(\\./|/)?([ab]|\\.\\.)(/([ab]|\\.\\.)){0,3}/?", 0usize..4, "/?([ab]|\\.\\.)(/([ab]|\\.\\.)){0,3}"), 1..8)
         ) {
             let bytes: Vec<Vec<u8>> =
-                entries.iter().map(|(n, k, l)| raw(n, [b'0', b'5', b'2', b'1'][*k], l, b"")).collect();
+                entries.iter().map(|(n, k, l)| raw(n, b"0521"[*k], l, b"")).collect();
             if check_entries(&archive(&bytes)[..], &TarPolicy::OVERLAY).is_ok() {
                 // The paths that are currently symlinks.
                 let mut links = std::collections::BTreeSet::new();

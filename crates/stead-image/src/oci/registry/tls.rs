@@ -36,7 +36,7 @@ impl Tls {
     /// Trusts the system's CAs, `ca_files`, and the `*.crt` files in `dirs`. The first `*.cert` file in `dirs` is the
     /// client certificate. With `insecure`, every server certificate is accepted.
     pub fn new(ca_files: &[PathBuf], dirs: &[PathBuf], insecure: bool) -> Result<Self> {
-        let provider = Arc::new(crypto::ring::default_provider());
+        let provider = stead_http::tls::provider();
         let (mut ca_files, mut client_files) = (ca_files.to_vec(), Vec::new());
         for dir in dirs {
             ca_files.extend(files::list(dir, "crt")?);
@@ -64,7 +64,7 @@ impl Tls {
     /// Trusts the system's CAs and the certificates in `pem`, which [`read_ca`] has validated.
     pub fn with_pem(pem: &str, insecure: bool) -> Self {
         let extra = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
-        Self::with(Arc::new(crypto::ring::default_provider()), extra, None, insecure)
+        Self::with(stead_http::tls::provider(), extra, None, insecure)
     }
 
     fn with(
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn self_signed_certificate_must_be_trusted_current_and_for_this_host() {
         let (trusted, other) = (self_signed(), self_signed());
-        let algorithms = crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = stead_http::tls::provider().signature_verification_algorithms;
         let verifier =
             Verifier { extra: vec![trusted.clone()], insecure: false, algorithms, trust: OnceLock::new() };
         let verify = |certificate: &CertificateDer<'_>, host: &str, year: u64| {

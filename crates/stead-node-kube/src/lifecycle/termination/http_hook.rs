@@ -7,7 +7,6 @@ use hyper::{Request, header};
 use rustls::{
     ClientConfig, DigitallySignedStruct, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    crypto::ring::default_provider,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::{io, sync::Arc};
@@ -46,7 +45,7 @@ pub async fn send(get: &HttpGet, host: &str) -> io::Result<()> {
 }
 
 fn connector() -> io::Result<TlsConnector> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = ClientConfig::builder_with_provider(stead_http::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
     let config =
         builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer)).with_no_client_auth();
@@ -85,6 +84,6 @@ impl ServerCertVerifier for AnyServer {
         Ok(HandshakeSignatureValid::assertion())
     }
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        stead_http::tls::provider().signature_verification_algorithms.supported_schemes()
     }
 }

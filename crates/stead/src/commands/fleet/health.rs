@@ -9,7 +9,7 @@ use crate::{
     output,
 };
 use clap::Args;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use std::time::Duration;
 use stead_fleet::health::{Health as Found, Kind, Level, MemberHealth, format_date, metrics};
 
@@ -75,9 +75,9 @@ impl Health {
             (true, _, None) => return app.output.json(health),
             // One JSON object per line.
             (true, _, Some(_)) => serde_json::to_string(health)? + "\n",
-            (_, true, _) => metrics::text(health, Zoned::now().timestamp()),
+            (_, true, _) => metrics::text(health, ZonedDateTime::now().timestamp()),
             (_, _, None) => table(health),
-            (_, _, Some(_)) => format!("{}\n{}\n", Zoned::now().strftime("%F %T"), table(health)),
+            (_, _, Some(_)) => format!("{}\n{}\n", ZonedDateTime::now().strftime("%F %T"), table(health)),
         };
         if self.watch.is_some() { app.output.print_update(text) } else { app.output.print(text) }
     }

@@ -13,7 +13,7 @@ use crate::{
     fleet_view::ratio,
 };
 use clap::Args;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use serde::Serialize;
 use std::{num::NonZeroU64, time::Duration};
 use stead_core::text::one_line;
@@ -101,7 +101,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     let emit = print_events(app);
     args.reason.begin(app, &args.plan.target, "rebalance", "")?;
     with_lock(app, &client, "rebalance", args.take_over, async |stopping| {
-        let report = rebalance::rebalance(request, &Zoned::now, stopping, emit).await?;
+        let report = rebalance::rebalance(request, &ZonedDateTime::now, stopping, emit).await?;
         print_report(app, &report, args.plan.json)
     })
     .await

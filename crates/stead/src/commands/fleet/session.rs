@@ -11,7 +11,7 @@ use crate::{
     member_shell::ShellArgument,
 };
 use clap::Args;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use std::{cell::Cell, path::PathBuf, time::Duration};
 use stead_fleet::{
     lock,
@@ -157,8 +157,8 @@ pub async fn with_lock<T>(
 }
 
 /// Returns the current time in this host's time zone.
-pub fn clock() -> Zoned {
-    Zoned::now()
+pub fn clock() -> ZonedDateTime {
+    ZonedDateTime::now()
 }
 
 /// Sets `stop` on the first Ctrl-C or SIGTERM, and returns when a second signal arrives.

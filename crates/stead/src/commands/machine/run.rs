@@ -209,7 +209,7 @@ impl Run for Start {
         let temp_dir = TempMachineDir::new(&app.context.temp_dir)?;
         let name = temp_dir.machine_name(&file)?;
         let facts = backend::observe(&app.host.state_dir);
-        let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
+        let terminal = (app.context.terminals.stdout && console.is_none()).then(io::stdout);
         let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
         let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
         let find =

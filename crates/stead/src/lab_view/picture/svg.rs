@@ -4,7 +4,7 @@ use super::{
     Picture, Wire,
     layout::{MARGIN, Point, Rect},
 };
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use stead_cluster_file::topology::{Segment, display::Group};
 
 const STYLE: &str = include_str!("svg.css");
@@ -53,14 +53,14 @@ fn details(network: &Segment) -> Vec<String> {
 impl Picture<'_> {
     /// Renders the SVG. Groups have the IDs `g0`, `g1` and so on. Wires have the IDs `w0` and so on, and their labels
     /// `l0` and so on.
-    pub fn svg(&self) -> Markup {
+    pub fn svg(&self) -> Html {
         let width = self.layout.size.x.max(LEGEND.x);
         let height = self.layout.size.y + LEGEND.y;
         let wires = Vec::from_iter(self.wires.iter().enumerate());
         let (group_boxes, network_boxes) = self.layout.boxes.split_at(self.groups.len());
         html! {
             svg xmlns="http://www.w3.org/2000/svg" viewBox={ "0 0 " (width) " " (height) } width=(width) height=(height) role="img" {
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
                 rect width="100%" height="100%" fill="#fff" {}
                 @for edge in wires.chunk_by(|(_, one), (_, next)| one.edge == next.edge) {
                     g.edge { @for (id, wire) in edge { (self.line(*id, wire)) (self.label(*id, wire)) } }
@@ -79,7 +79,7 @@ impl Picture<'_> {
         }
     }
 
-    fn line(&self, id: usize, wire: &Wire<'_>) -> Markup {
+    fn line(&self, id: usize, wire: &Wire<'_>) -> Html {
         let halves = self.layout.edges[wire.edge].map(|half| half.points);
         let points = match wire.half {
             Some(half) => halves[half].to_vec(),
@@ -90,7 +90,7 @@ impl Picture<'_> {
     }
 
     /// Renders a wire's interface and address, and below them a text for traffic or faults.
-    fn label(&self, id: usize, wire: &Wire<'_>) -> Markup {
+    fn label(&self, id: usize, wire: &Wire<'_>) -> Html {
         let half = self.layout.edges[wire.edge][wire.half.unwrap_or(0)];
         let Some(rect) = half.label else { return html! {} };
         let (x, anchor) = match rect.origin.x < half.points[0].x {
@@ -110,7 +110,7 @@ impl Picture<'_> {
     }
 }
 
-fn text_box(rect: &Rect, radius: i64, name: &str, details: &[String]) -> Markup {
+fn text_box(rect: &Rect, radius: i64, name: &str, details: &[String]) -> Html {
     let centre = rect.centre();
     let baseline = centre.y + 4 - details.len() as i64 * ROW / 2;
     html! {
@@ -120,7 +120,7 @@ fn text_box(rect: &Rect, radius: i64, name: &str, details: &[String]) -> Markup 
     }
 }
 
-fn legend(top: i64) -> Markup {
+fn legend(top: i64) -> Html {
     let y = top + LEGEND.y / 2;
     // A box has a corner radius, and a line has none.
     let entries = [

@@ -528,7 +528,7 @@ fn racks(f: &Fleet) {
 /// A rebalance starts no move outside its maintenance window.
 fn windows(f: &Fleet) {
     let drain = f.w.file("drain", "drain: [node1]\n");
-    let now = jiff::Zoned::now();
+    let now = jiff::ZonedDateTime::now();
     let hour = |ahead: i64| (&now + jiff::Span::new().hours(ahead)).strftime("%H:%M").to_string();
     let later = format!("{}-{}", hour(2), hour(3));
     let rebalance = ["rebalance", "--policy", &drain, "--window", &later];

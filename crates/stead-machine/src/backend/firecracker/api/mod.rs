@@ -332,7 +332,7 @@ fn new_drive(vm: &Machine, at: usize, drive: &Drive) -> Request {
 fn new_interface(vm: &Machine, at: usize, nic: &Nic, version: Version) -> Result<Request, MachineError> {
     let mtu = match &nic.link {
         // The bridge's MTU is only a hint, so omit it if this Firecracker version cannot pass it to the guest.
-        Link::Bridge(port) => Some(port.mtu).filter(|_| version >= Version::MTU),
+        Link::Bridge(port) => (version >= Version::MTU).then_some(port.mtu),
         _ => nic.mtu,
     };
     if mtu.is_some() {
