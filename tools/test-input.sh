@@ -109,7 +109,7 @@ install_with_cargo() { # DIRECTORY
   local source=file://$PWD
   git rev-parse HEAD >"$1/commit"
   # Cargo assumes that the sources of a git checkout never change, and would reuse our crates from another commit.
-  rm -rf "$cache"/work/cargo-install/*/.fingerprint/stead*
+  rm -rf "$cache"/work/cargo-install/*/build/stead*
   (cd "$1" && cargo install --git "$source" --rev "$(cat commit)" stead --locked --profile "${PROFILE:-ci}" --root . \
     --target-dir "$cache/work/cargo-install")
 }

@@ -29,8 +29,18 @@ pub fn stead_node() -> &'static str {
 pub fn path_for(test: &Path, name: &str) -> PathBuf {
     match env::var_os(DIR_VARIABLE) {
         Some(dir) => PathBuf::from(dir).join(name),
-        None => test.parent().unwrap().with_file_name(name),
+        None => profile_dir(test).join(name),
     }
+}
+
+/// Returns the directory of the programs that Cargo has built together with `test`, which is in `build/PACKAGE/HASH/out`.
+fn profile_dir(test: &Path) -> &Path {
+    test.ancestors().nth(5).unwrap()
+}
+
+/// Returns the path of a Cargo example that was built with the tests.
+pub fn example(name: &str) -> PathBuf {
+    profile_dir(&env::current_exe().unwrap()).join("examples").join(name)
 }
 
 fn find(name: &str) -> String {

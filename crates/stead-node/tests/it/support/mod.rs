@@ -257,8 +257,7 @@ impl Node {
     }
     /// Starts the manager in the node.
     pub fn drive(&mut self) {
-        let exe = std::env::current_exe().unwrap();
-        let built = exe.parent().and_then(Path::parent).unwrap().join("examples/engine-driver");
+        let built = stead_testkit::binaries::example("engine-driver");
         let copy = self.root().join("run/engine-driver");
         if !copy.exists() {
             // `cargo test -p stead-node` builds the example. With `--test it`, also pass `--examples`.
