@@ -164,7 +164,7 @@ pub struct NetworkState {
 
 /// The version of this release's network supervisor. `up` replaces a supervisor with a lower version, so increase it
 /// whenever the supervisor's behaviour or [`HostNetworkSpec`] changes.
-pub const SUPERVISOR_VERSION: u32 = 6;
+pub const SUPERVISOR_VERSION: u32 = 7;
 
 impl NetworkState {
     /// Returns whether the supervisor is from an older release.

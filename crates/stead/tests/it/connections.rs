@@ -119,6 +119,45 @@ fn connections_are_counted_traced_and_held() {
 fn a_partition_separates_its_groups_behind_a_router_and_nothing_else() {
     const LAB: &str = "t-routed";
     let w = up(LAB, "");
+    // Addresses that the cluster file does not know, like those of pods with BGP.
+    for rack in 1..=3 {
+        let (node, router) = (format!("node{rack}"), "router1");
+        for (own, hop, router_hop) in [
+            (
+                format!("10.99.0.{rack}"),
+                format!("10.20.{rack}.{}", rack + 1),
+                format!("10.99.0.0/24 via 10.20.{rack}.201"),
+            ),
+            (
+                format!("fd99::{rack}"),
+                format!("fd20:0:0:{rack}::{}", rack + 1),
+                format!("fd99::/64 via fd20:0:0:{rack}::c9"),
+            ),
+        ] {
+            w.exec(
+                LAB,
+                &node,
+                &["sh", "-ec", &format!("ip address add {own} dev lo; ip route add {router_hop}")],
+            );
+            w.exec(LAB, router, &["ip", "route", "add", &own, "via", &hop]);
+        }
+    }
+    let echoes = |node: &str| {
+        let count = "awk '/^Icmp: [0-9]/ { n += $10 } $1 == \"Icmp6InEchos\" { n += $2 } END { print n }' \
+                     /proc/net/snmp /proc/net/snmp6";
+        w.exec(LAB, node, &["sh", "-c", count]).trim().parse::<u32>().unwrap()
+    };
+    let pod_arrivals = || {
+        [(1, 2), (1, 3), (3, 1)].map(|(from, to)| {
+            let before = echoes(&format!("node{to}"));
+            let ping = format!(
+                "for a in 10.99.0. fd99::; do ping -c 1 -W 0.3 -I ${{a}}{from} ${{a}}{to}; done; true"
+            );
+            w.exec(LAB, &format!("node{from}"), &["sh", "-c", &ping]);
+            echoes(&format!("node{to}")) - before
+        })
+    };
+    eventually("all of them arrive", || pod_arrivals() == [2; 3]);
     // In both families, from node1 to node2 and node3, and from node3 to node1.
     let arrivals = || {
         let routes = [("node1", 2), ("node1", 3), ("node3", 1)];
@@ -136,6 +175,7 @@ fn a_partition_separates_its_groups_behind_a_router_and_nothing_else() {
     ] {
         w.ok(&[&["fault", LAB], partition].concat());
         eventually(&format!("{partition:?} has its effect"), || arrivals() == expected.map(Some));
+        assert_eq!(pod_arrivals(), expected.map(|arrives| 2 * u32::from(arrives)), "{partition:?}");
         w.ok(&["heal", LAB]);
     }
     w.down(LAB);

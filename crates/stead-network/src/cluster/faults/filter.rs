@@ -4,6 +4,8 @@
 //! A partition filters only the frames that a bridge forwards from one port to another, so the host still reaches every
 //! node.
 
+mod origins;
+
 use super::{
     impairment::helpers,
     netdev,
@@ -13,6 +15,7 @@ use crate::{
     cluster::{NatError, nat},
     netns, nftables,
 };
+use origins::Origins;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
@@ -89,7 +92,7 @@ fn ports<'a>(devices: impl IntoIterator<Item = &'a String>) -> Vec<String> {
 }
 
 /// Returns the matches of the frames that a partition drops in both directions.
-fn two_way(family: &Family, partition: &Partition) -> Vec<String> {
+fn two_way(family: &Family, partition: &Partition, origins: &mut Origins) -> Vec<String> {
     let mut groups_of: BTreeMap<&String, BTreeSet<usize>> = BTreeMap::new();
     for (at, group) in partition.groups.iter().enumerate() {
         for device in &group.devices {
@@ -99,17 +102,22 @@ fn two_way(family: &Family, partition: &Partition) -> Vec<String> {
     // Devices that are in the same groups share their rules.
     let mut classes: BTreeMap<BTreeSet<usize>, Vec<&String>> = BTreeMap::new();
     groups_of.into_iter().for_each(|(device, groups)| classes.entry(groups).or_default().push(device));
+    let senders = origins.learn(family, partition, partition.groups.iter().flat_map(|group| &group.devices));
     let matches = |(groups, devices): (BTreeSet<usize>, Vec<&String>)| {
         let reachable: BTreeSet<&String> =
             groups.iter().flat_map(|at| &partition.groups[*at].devices).collect();
         let members = ports(devices);
         // A node on its own has no use for the routers, so none of its packets can slip through them.
         let is_alone = groups.iter().all(|at| partition.groups[*at].nodes.len() == 1);
+        let mut matches = Vec::new();
+        if !is_alone {
+            let allowed = origins.learn(family, partition, reachable.iter().copied());
+            matches = Origins::forwarded(family, partition, &members, senders, allowed);
+        }
         let reachable = ports(reachable.into_iter().chain(partition.routers.iter().filter(|_| !is_alone)));
         let own = BTreeSet::from_iter(groups.iter().flat_map(|at| &partition.groups[*at].addresses));
         let all = partition.groups.iter().flat_map(|group| &group.addresses);
         let others = Vec::from_iter(all.filter(|address| !own.contains(address)).copied());
-        let mut matches = Vec::new();
         for (near, far) in [(Side::In, Side::Out), (Side::Out, Side::In)] {
             let link = family.is(near, &members);
             matches.push(format!("{link} {}", family.is_not(far, &reachable)));
@@ -141,7 +149,7 @@ fn routed(family: &Family, partition: &Partition, side: Side, addresses: &[IpAdd
     kinds.into_iter().filter_map(matches).collect()
 }
 
-fn one_way(family: &Family, partition: &Partition) -> Vec<String> {
+fn one_way(family: &Family, partition: &Partition, origins: &mut Origins) -> Vec<String> {
     let Some(first) = partition.groups.first().filter(|group| !group.devices.is_empty()) else {
         return Vec::new();
     };
@@ -156,6 +164,9 @@ fn one_way(family: &Family, partition: &Partition) -> Vec<String> {
         matches.push(format!("{from} {to}"));
         let received = routed(family, partition, Side::In, &first.addresses);
         matches.extend(received.iter().map(|rest| format!("{to} {rest}")));
+        let [senders, allowed] =
+            [first, second].map(|group| origins.learn(family, partition, &group.devices));
+        matches.extend(Origins::forwarded(family, partition, &ports(&second.devices), senders, allowed));
     }
     matches
 }
@@ -211,10 +222,17 @@ impl Rules {
         let drop = |matches: String| matches + " drop";
         let (partial, whole): (Vec<_>, Vec<_>) =
             self.partitions.iter().partition(|partition| partition.one_way);
-        let mut forward: Vec<String> =
-            whole.into_iter().flat_map(|partition| two_way(family, partition)).map(drop).collect();
+        let mut origins = Origins::default();
+        let mut forward: Vec<String> = whole
+            .into_iter()
+            .flat_map(|partition| two_way(family, partition, &mut origins))
+            .map(drop)
+            .collect();
         forward.extend(PASS_ADDRESS_RESOLUTION.map(str::to_owned));
-        forward.extend(partial.into_iter().flat_map(|partition| one_way(family, partition)).map(drop));
+        forward.extend(
+            partial.into_iter().flat_map(|partition| one_way(family, partition, &mut origins)).map(drop),
+        );
+        forward.splice(0..0, origins.rules());
         let mut input = Vec::new();
         let mut output = Vec::new();
         for filter in &self.filters {
@@ -228,6 +246,7 @@ impl Rules {
             }
         }
         text += &format!("add table {table}\n");
+        text += &origins.declarations(table);
         for (hook, rules) in [("forward", forward), ("input", input), ("output", output)] {
             text += &match family {
                 Family::Bridge => {
