@@ -3,11 +3,11 @@
 use crate::bench::{
     Bench,
     host::{busy_ms, unreclaimable_mib},
-    measure::{interleaved, output, seconds},
+    measure::{median, output, seconds},
     row::{Bounds, Row},
     stead::Cluster,
 };
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use std::{
     io::Write as _,
     process::Command,
@@ -20,6 +20,8 @@ const PREPARED: Bounds = Bounds::limit(0.1).goal(0.1);
 /// The same for a reset that boots the nodes.
 const KUBERNETES_RESET: Bounds = Bounds::limit(1.2).goal(0.5);
 const INCUS_RESET: Bounds = Bounds::limit(1.8).goal(0.5);
+/// The same for the reset of a copy, which starts twice because it gets new keys.
+const ROTATING_RESET: Bounds = Bounds::limit(2.6).goal(1.2);
 /// The host's usage during a test with a copy, against that during a test and the reset that follows it.
 const COPY_CPU: Bounds = Bounds::limit(1.5);
 const COPY_MEMORY: Bounds = Bounds::limit(2.8);
@@ -43,6 +45,11 @@ impl<'a> Snapshot<'a> {
     pub(super) fn restore(&self, cluster: &str) -> Result<()> {
         output(&mut self.0.stead(["snapshot", "restore", cluster, NAME])).map(drop)
     }
+
+    /// Restores a copy as `stead test` and the libraries for suites do.
+    fn restore_with_its_keys(&self, cluster: &str) -> Result<()> {
+        output(&mut self.0.stead(["snapshot", "restore", cluster, NAME, "--keep-keys"])).map(drop)
+    }
 }
 
 impl Drop for Snapshot<'_> {
@@ -56,6 +63,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         compare(bench, KUBERNETES, &|| install_chart(bench), &|| wait_for_hello(bench, NAME))?;
     let mut rows =
         vec![Row::against("reset of 3 Kubernetes nodes and a chart", "s", reset, new, KUBERNETES_RESET)];
+    let rotating = reset_of_copy(bench, &snapshot)?;
+    rows.push(Row::against("the same for a copy, with new keys", "s", rotating, new, ROTATING_RESET));
     rows.extend(prepared(bench, snapshot, new)?);
     let (_, reset, new) = compare(bench, ("incus-node", 12), &|| Ok(()), &|| Ok(()))?;
     rows.push(Row::against("reset of 12 Incus nodes", "s", reset, new, INCUS_RESET));
@@ -75,7 +84,8 @@ fn cluster<'a>(bench: &'a Bench, name: &'static str, (image, nodes): (&str, usiz
     bench.cluster(name, &format!("image: {image}\nnodes: {nodes}\n{machine}\n"))
 }
 
-/// Returns a snapshot, and the seconds until `wait` succeeds after a reset of a running cluster and in a new one.
+/// Returns a snapshot, and the seconds until `wait` succeeds after a reset of a running cluster and in a new one. Each round
+/// resets the cluster that it has created, because a later cluster with that name would be a copy.
 fn compare<'a>(
     bench: &'a Bench,
     (image, nodes): (&str, usize),
@@ -84,25 +94,35 @@ fn compare<'a>(
 ) -> Result<(Snapshot<'a>, f64, f64)> {
     bench.image(image)?;
     let cluster = cluster(bench, NAME, (image, nodes))?;
-    let create = || cluster.up().and_then(|_| install());
-    create().and_then(|()| wait())?;
-    let snapshot = Snapshot::take(bench, "--no-restart")?;
-    cluster.down()?;
     let timed = |begin: &dyn Fn() -> Result<()>| {
         let took = seconds(|| begin().and_then(|()| wait()))?;
-        cluster.check_healthy(nodes)?;
-        cluster.down().map(|_| took)
+        cluster.check_healthy(nodes).map(|()| took)
     };
-    let restore = || snapshot.restore(NAME);
-    let reset = || restore().and_then(|()| wait()).and_then(|()| timed(&restore));
-    let (reset, new) = interleaved(bench.slow_runs(), reset, || timed(&create))?;
-    Ok((snapshot, reset, new))
+    let (mut resets, mut creations, mut last) = (Vec::new(), Vec::new(), None);
+    for _ in 0..bench.slow_runs() {
+        drop(last.take());
+        creations.push(timed(&|| cluster.up().and_then(|_| install()))?);
+        let snapshot = Snapshot::take(bench, "--no-restart")?;
+        cluster.up().and_then(|_| wait())?;
+        resets.push(timed(&|| snapshot.restore(NAME))?);
+        cluster.down()?;
+        last = Some(snapshot);
+    }
+    Ok((last.context("there was no round")?, median(resets), median(creations)))
+}
+
+/// Returns the seconds until the Service answers after a reset of a running copy, with the default options.
+fn reset_of_copy(bench: &Bench, snapshot: &Snapshot<'_>) -> Result<f64> {
+    let _copy = cluster(bench, COPY, KUBERNETES)?;
+    snapshot.restore_with_its_keys(COPY)?;
+    let reset = || seconds(|| snapshot.restore(COPY).and_then(|()| wait_for_hello(bench, COPY)));
+    Ok(median((0..bench.slow_runs()).map(|_| reset()).collect::<Result<_>>()?))
 }
 
 /// Prepares a copy while a test uses the cluster, and measures the wait after that test and what the copy costs.
 fn prepared(bench: &Bench, snapshot: Snapshot<'_>, new: f64) -> Result<[Row; 3]> {
     let _clusters = [cluster(bench, NAME, KUBERNETES)?, cluster(bench, COPY, KUBERNETES)?];
-    let restore = |name| snapshot.restore(name).and_then(|()| wait_for_hello(bench, name));
+    let restore = |name| snapshot.restore_with_its_keys(name).and_then(|()| wait_for_hello(bench, name));
     let empty = unreclaimable_mib()?;
     restore(NAME)?;
     let test = |meanwhile: &dyn Fn() -> Result<()>| {
