@@ -31,13 +31,15 @@ impl Mover<'_> {
     /// Returns the PIDs of the source and target daemons, which change on a restart. A member that responds but is
     /// listed as offline counts as unavailable, because the cluster refuses moves until its next heartbeat.
     pub(super) async fn daemon_pids(&self, ends: &[&str; 2]) -> Result<[i64; 2], RetryReason> {
-        self.online(ends).await?;
         let pid = async |member: &str| match self.client.member_server(member).await {
             Ok(server) => Ok(server.environment.server_pid),
             // The request is forwarded by another member, so any error means that the queried member is unavailable.
             Err(e) => Err(RetryReason::Unavailable(chain(&e))),
         };
-        Ok([pid(ends[0]).await?, pid(ends[1]).await?])
+        // A move asks this before most of its requests, also while the instance is stopped.
+        let pids = async { Ok(tokio::join!(pid(ends[0]), pid(ends[1]))) };
+        let (_, (target, source)) = tokio::try_join!(Box::pin(self.online(ends)), Box::pin(pids))?;
+        Ok([target?, source?])
     }
 
     /// Returns the cluster's members, or fails if the source or the target is offline.
