@@ -190,7 +190,11 @@ impl Project {
                 for port in &service.ports {
                     let host_ip = port.host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
                     let listen = SocketAddr::new(host_ip, if replica == 0 { port.published } else { 0 });
-                    publish.push(format!("{listen}:{name}:{}", port.target));
+                    publish.push(format!(
+                        "{listen}:{name}:{}{}",
+                        port.target,
+                        if port.udp { "/udp" } else { "" }
+                    ));
                 }
                 nodes.push(json!({
                     "name": name,
@@ -231,7 +235,8 @@ impl Project {
     fn probes_with(&self, images: &Images, has_ports_of_images: bool) -> Vec<Probe> {
         let mut probes = Vec::new();
         for (service, image) in self.running(images).filter(|(service, _)| !self.is_job(service)) {
-            let mut ports: BTreeSet<u16> = service.ports.iter().map(|port| port.target).collect();
+            let mut ports: BTreeSet<u16> =
+                service.ports.iter().filter(|port| !port.udp).map(|port| port.target).collect();
             ports.extend(&service.expose);
             ports.extend(image.settings.ports.iter().filter(|port| has_ports_of_images && **port > 0));
             let ports = Vec::from_iter(ports);

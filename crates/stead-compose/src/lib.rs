@@ -150,13 +150,15 @@ pub enum Condition {
     Completed,
 }
 
-/// A published TCP port.
+/// A published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Port {
     pub target: u16,
     /// 0 selects any free port.
     pub published: u16,
     pub host_ip: Option<IpAddr>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub udp: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -19,9 +19,7 @@ pub(super) fn published(service: &Entry<'_>) -> Result<Vec<Port>> {
     let mut ports = Vec::new();
     for entry in service.items("ports")? {
         let mapping = if entry.is_mapping() { long_form(&entry)? } else { short_form(&entry.text()?) };
-        if !is_tcp(&entry, &mapping.protocol) {
-            continue;
-        }
+        let Some(udp) = is_udp(&entry, &mapping.protocol) else { continue };
         let host_ip = match mapping.host_ip.trim_matches(['[', ']']) {
             "" => None,
             text => Some(text.parse().map_err(|_| entry.error(format!("{text:?} is not an IP address")))?),
@@ -35,7 +33,12 @@ pub(super) fn published(service: &Entry<'_>) -> Result<Vec<Port>> {
             return Err(entry.error("the two ranges of ports have different lengths"));
         }
         let mut on_host = on_host.into_iter().flatten();
-        ports.extend(targets.map(|target| Port { target, published: on_host.next().unwrap_or(0), host_ip }));
+        ports.extend(targets.map(|target| Port {
+            target,
+            published: on_host.next().unwrap_or(0),
+            host_ip,
+            udp,
+        }));
         check_count(&entry.key, "ports", ports.len(), MAX_ENTRIES)?;
     }
     Ok(ports)
@@ -45,7 +48,7 @@ pub(super) fn exposed(service: &Entry<'_>) -> Result<Vec<u16>> {
     let mut ports = Vec::new();
     for entry in service.items("expose")? {
         let mapping = short_form(&entry.text()?);
-        if is_tcp(&entry, &mapping.protocol) {
+        if is_udp(&entry, &mapping.protocol) == Some(false) {
             ports.extend(range(&entry, &mapping.target)?);
         }
         check_count(&entry.key, "ports", ports.len(), MAX_ENTRIES)?;
@@ -76,12 +79,16 @@ fn long_form(entry: &Entry<'_>) -> Result<Mapping> {
     Ok(mapping)
 }
 
-fn is_tcp(entry: &Entry<'_>, protocol: &str) -> bool {
-    let is_tcp = protocol.is_empty() || protocol.eq_ignore_ascii_case("tcp");
-    if !is_tcp {
-        entry.warn("only TCP ports are published and probed; the nodes reach each other on all ports");
+/// Returns `None`, with a warning, for a protocol other than TCP and UDP.
+fn is_udp(entry: &Entry<'_>, protocol: &str) -> Option<bool> {
+    match protocol.to_ascii_lowercase().as_str() {
+        "" | "tcp" => Some(false),
+        "udp" => Some(true),
+        _ => {
+            entry.warn("only TCP and UDP ports are published; the nodes reach each other on all ports");
+            None
+        }
     }
-    is_tcp
 }
 
 fn range(entry: &Entry<'_>, text: &str) -> Result<RangeInclusive<u16>> {

@@ -147,7 +147,7 @@ fn check_published_ports(services: &[Service]) -> Result<()> {
     let mut owners = BTreeMap::new();
     for service in services.iter().filter(|service| service.replicas > 0) {
         for port in service.ports.iter().filter(|port| port.published != 0) {
-            let owner = owners.insert((port.host_ip, port.published), &service.name);
+            let owner = owners.insert((port.host_ip, port.published, port.udp), &service.name);
             if let Some(other) = owner.filter(|other| **other != service.name) {
                 let reason = format!("{other} also publishes port {}", port.published);
                 return Err(KeyError::new(format!("services.{}.ports", service.name), reason));

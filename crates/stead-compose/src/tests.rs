@@ -157,6 +157,7 @@ fn mistakes_are_named_with_their_lines() {
     assert!(convert(no_file).unwrap_err().contains("./none does not exist"));
     let one_port = "services: {a: {image: a, ports: ['80:1']}, b: {image: b, ports: ['80:2']}}";
     assert!(convert(one_port).unwrap_err().contains("services.b.ports: a also publishes port 80"));
+    assert!(convert(&one_port.replace("80:2", "80:2/udp")).is_ok());
     let unchecked = "services: {a: {image: a}, b: {image: b, depends_on: {a: {condition: service_healthy}}}}";
     assert!(convert(unchecked).unwrap_err().contains("a has no health check"));
     assert!(
