@@ -27,7 +27,8 @@ impl ClusterSpec {
     }
 
     /// Puts Kubernetes on the networks of the routers, unless the file names the engine's networks. An existing cluster, whose
-    /// settings are `old`, stays where it is. Returns a warning if that keeps it off the routers' networks.
+    /// settings are `old`, stays where it is. Returns a warning if that keeps it off the routers' networks. Several clusters
+    /// also get their address ranges.
     ///
     /// # Errors
     /// Fails if the choice is ambiguous, if the members could not reach each other, or if a member would change its network.
@@ -40,6 +41,7 @@ impl ClusterSpec {
             return self.check_networks_of(Some(engine)).map(|()| None);
         }
         let warning = if engine.has_control_planes() { self.set_default_networks(old)? } else { None };
+        self.assign_ranges(old)?;
         let Some(old) = old else { return Ok(warning) };
         let members =
             BTreeMap::from_iter(self.members().into_iter().map(|member| (member.name.clone(), member)));
@@ -149,7 +151,7 @@ impl ClusterSpec {
             return fail(&first.name, "the cluster has no engine".to_owned());
         }
         let members = self.members();
-        let mut first_on: BTreeMap<&str, (&ResolvedNode, &ResolvedNic)> = BTreeMap::new();
+        let mut first_on: BTreeMap<_, (&ResolvedNode, &ResolvedNic)> = BTreeMap::new();
         for member in &members {
             let name = &member.name;
             match Vec::from_iter(marked.iter().filter_map(|network| member.nic_on(&network.name)))[..] {
@@ -157,7 +159,9 @@ impl ClusterSpec {
                 [nic] if nic.addresses.is_empty() => {
                     return fail(&nic.network, format!("{name} has no address on network {}", nic.network));
                 }
-                [nic] => drop(first_on.entry(&nic.network).or_insert((member, nic))),
+                [nic] => {
+                    first_on.entry((self.cluster_of(member), &nic.network)).or_insert((member, nic));
+                }
                 [one, other, ..] => {
                     let (one, other) = (&one.network, &other.network);
                     return fail(
@@ -183,7 +187,8 @@ impl ClusterSpec {
             };
             let has_family =
                 |to: &&IpNet| own.addresses.iter().any(|a| a.addr().is_ipv4() == to.addr().is_ipv4());
-            for (to, nic) in first_on.values() {
+            for (to, nic) in first_on.values().filter(|(to, _)| self.cluster_of(to) == self.cluster_of(from))
+            {
                 let mut shared = nic.addresses.iter().filter(has_family).peekable();
                 if shared.peek().is_none() || !shared.all(is_routed) {
                     let reason = format!(

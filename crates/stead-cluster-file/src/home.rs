@@ -1,6 +1,6 @@
 //! Expands `~` in a cluster file. Every key that holds a host path must be listed here.
 
-use crate::{ClusterSpec, Cni, Nodes};
+use crate::{ClusterSpec, Nodes};
 use stead_core::Home;
 use stead_spec::{oci::ImageSource, recipe::OverlaySource};
 
@@ -15,14 +15,11 @@ impl ClusterSpec {
             nodes.iter_mut().for_each(|node| expand_overlays(&mut node.overlays));
         }
         if let Some(kubernetes) = &mut self.kubernetes {
-            home.expand_all(&mut kubernetes.manifests);
-            home.expand_all(&mut kubernetes.from);
+            home.expand_all(kubernetes.data_files_mut());
+            home.expand_all(kubernetes.from.iter_mut().chain(&mut kubernetes.cni_plugins));
             home.expand_all(kubernetes.images.iter_mut().flat_map(ImageSource::host_paths));
             for registry in kubernetes.registries.values_mut() {
-                home.expand_all(registry.ca.iter_mut().chain(&mut registry.credentials));
-            }
-            if let Cni::Installed(plugin) = &mut kubernetes.cni {
-                home.expand_all(&mut plugin.manifests);
+                home.expand_all(&mut registry.credentials);
             }
         }
     }
@@ -36,10 +33,11 @@ mod tests {
     #[test]
     fn every_host_path_is_expanded() {
         let yaml = "name: a\nimage: a\nnodes: [{name: a, overlays: [~/p]}]\nroles: {r: {overlays: [~/p]}}\noverlays: [~/p]\n\
-             kubernetes: {manifests: [~/p], registries: {a: {ca: ~/p, credentials: ~/p}}, images: [{oci: ~/p}], cni: {manifests: [~/p]}}\n";
+             kubernetes: {manifests: [~/p], registries: {a: {ca: ~/p, credentials: ~/p}}, images: [{oci: ~/p}], cni: {manifests: [~/p]}, \
+             clusters: {a: {manifests: [~/p], cni: {manifests: [~/p]}}}}\n";
         let mut file: ClusterSpec = text::from_yaml("f", yaml).unwrap();
         file.expand_home(Home(std::path::Path::new("/home/u")));
         let json = serde_json::to_string(&file).unwrap();
-        assert_eq!(json.matches("/home/u/p").count(), 8, "{json}");
+        assert_eq!(json.matches("/home/u/p").count(), 10, "{json}");
     }
 }

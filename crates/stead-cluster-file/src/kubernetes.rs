@@ -3,9 +3,12 @@
 //! This module applies the defaults, validates the section and derives each node's Kubernetes configuration. It does
 //! not read the manifests that the section references.
 
+mod clusters;
 mod components;
 pub mod registries;
 mod service_addresses;
+
+pub use clusters::ClusterOptions;
 
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
@@ -30,6 +33,7 @@ use stead_spec::{
         is_qualified_name,
     },
     oci::{self, ImageSource},
+    programs::kubernetes::KubernetesVersion,
     recipe::Scalar,
 };
 
@@ -70,7 +74,7 @@ const PLATFORM_LABELS: [&str; 2] = ["kubernetes.io/os", "kubernetes.io/arch"];
 pub struct Kubernetes {
     /// An upstream release to download and run instead of the image's version, such as `1.34.3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub version: Option<stead_spec::programs::kubernetes::KubernetesVersion>,
+    pub version: Option<KubernetesVersion>,
     /// Your own build of Kubernetes: a source checkout, a server tarball, a directory of binaries or one binary. The
     /// path is relative to the cluster file. Binaries that it lacks come from `version`, or else from the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,6 +120,10 @@ pub struct Kubernetes {
     /// The pod network: `bridge`, `none`, or the manifests of a CNI plugin. Defaults to `bridge`.
     #[serde(default)]
     pub cni: Cni,
+    /// Your own CNI plugins for `/opt/cni/bin`: executable files, or directories of them. Paths are relative to the cluster
+    /// file. `stead up` replaces a changed plugin without restarting the nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cni_plugins: Vec<String>,
     /// The kube-proxy mode. Defaults to `nftables`.
     #[serde(default)]
     pub proxy: ProxyMode,
@@ -158,12 +166,18 @@ pub struct Kubernetes {
     /// Labels to set on every node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Scalar>,
-    /// Labels and taints for individual nodes, keyed by node name.
+    /// Labels, taints and versions for individual nodes, keyed by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<NodeName, NodeOptions>,
+    /// Several clusters in this lab, keyed by name. The other keys of this section apply to all of them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub clusters: BTreeMap<NodeName, ClusterOptions>,
+    /// See [`ClusterSpec::selected`].
+    #[serde(skip)]
+    pub selected: Option<NodeName>,
 }
 
-/// The labels and taints of one node.
+/// The labels, taints and version of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct NodeOptions {
@@ -173,6 +187,10 @@ pub struct NodeOptions {
     /// Taints for this node. By default, control plane nodes are tainted with NoSchedule if the cluster has workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taints: Option<Vec<Taint>>,
+    /// An upstream release for this node alone. A worker may be up to three minor versions older than the control planes,
+    /// which must all have the same minor version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<KubernetesVersion>,
 }
 
 /// An IP address family.
@@ -247,6 +265,20 @@ impl<'de> Deserialize<'de> for Cni {
 }
 
 impl Cni {
+    fn manifests(&self) -> &[String] {
+        match self {
+            Self::Network(_) => &[],
+            Self::Installed(plugin) => &plugin.manifests,
+        }
+    }
+
+    fn manifests_mut(&mut self) -> &mut [String] {
+        match self {
+            Self::Network(_) => &mut [],
+            Self::Installed(plugin) => &mut plugin.manifests,
+        }
+    }
+
     fn pod_network(&self) -> PodNetwork {
         match self {
             Self::Network(network) => *network,
@@ -270,20 +302,25 @@ impl Kubernetes {
     }
     /// Returns the paths of the manifests and of the registries' CA certificates.
     pub fn data_files_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        let plugin: &mut [String] = match &mut self.cni {
-            Cni::Network(_) => &mut [],
-            Cni::Installed(plugin) => &mut plugin.manifests,
-        };
         let certificates = self.registries.values_mut().filter_map(|registry| registry.ca.as_mut());
-        plugin.iter_mut().chain(&mut self.manifests).chain(certificates)
+        let of_clusters = self
+            .clusters
+            .values_mut()
+            .flat_map(|own| own.cni.iter_mut().flat_map(Cni::manifests_mut).chain(&mut own.manifests));
+        self.cni.manifests_mut().iter_mut().chain(&mut self.manifests).chain(certificates).chain(of_clusters)
     }
     /// Returns the manifest paths, grouped by the key that lists them.
-    pub(super) fn manifests_by_key(&self) -> impl Iterator<Item = (&'static str, &[String])> {
-        let plugin: &[String] = match &self.cni {
-            Cni::Network(_) => &[],
-            Cni::Installed(plugin) => &plugin.manifests,
-        };
-        [("kubernetes.cni.manifests", plugin), ("kubernetes.manifests", &self.manifests[..])].into_iter()
+    pub(super) fn manifests_by_key(&self) -> impl Iterator<Item = (String, &[String])> {
+        let of_clusters = self
+            .clusters
+            .iter()
+            .map(|(name, own)| (format!("kubernetes.clusters.{name}"), own.cni.as_ref(), &own.manifests));
+        let sections =
+            [("kubernetes".to_owned(), Some(&self.cni), &self.manifests)].into_iter().chain(of_clusters);
+        sections.flat_map(|(key, cni, manifests)| {
+            let plugin = cni.map_or(&[][..], Cni::manifests);
+            [(format!("{key}.cni.manifests"), plugin), (format!("{key}.manifests"), &manifests[..])]
+        })
     }
 }
 
@@ -296,6 +333,9 @@ impl ClusterSpec {
     pub fn kubernetes_nodes(&self) -> Result<Vec<KubernetesSpec>, KeyError> {
         let absent = Kubernetes::default();
         let options = self.kubernetes.as_ref().unwrap_or(&absent);
+        if !options.clusters.is_empty() {
+            return self.nodes_of_clusters();
+        }
         let nodes = self.members();
         if let Some(version) = &options.version {
             version.check_release().or_else(|reason| fail("version", reason.to_string()))?;
@@ -304,8 +344,7 @@ impl ClusterSpec {
             return fail("from", "the path is empty".to_owned());
         }
         check_control_planes(options, nodes.len())?;
-        let is_used = |network: &&Network| nodes.iter().any(|node| node.nic_on(&network.name).is_some());
-        let families = families(options, &Vec::from_iter(self.engine_networks().filter(is_used)))?;
+        let families = self.kubernetes_families(options)?;
         check_domain(self, options)?;
         components::check_node_masks(options, &families)?;
         let ranges = Ranges::resolve(self, options, &families, &nodes)?;
@@ -316,6 +355,9 @@ impl ClusterSpec {
         oci::check_all(&options.images).or_else(|KeyError { key, reason }| fail(&key, reason))?;
         if let Some(at) = options.manifests.iter().position(String::is_empty) {
             return fail(&format!("manifests[{at}]"), "the path is empty".to_owned());
+        }
+        if let Some(at) = options.cni_plugins.iter().position(String::is_empty) {
+            return fail(&format!("cni_plugins[{at}]"), "the path is empty".to_owned());
         }
         let published = self.publish_registry();
         if let Some(clash) = published.and_then(|own| conflicting_publish(&self.publish, &own).cloned()) {
@@ -353,6 +395,7 @@ impl ClusterSpec {
             };
             KubernetesSpec {
                 control_plane,
+                cluster: options.selected.clone(),
                 bootstrap: options.bootstrap,
                 addresses: families.iter().filter_map(address).collect(),
                 pod_cidrs: ranges.pods.clone(),
@@ -385,6 +428,12 @@ impl ClusterSpec {
             )),
             None => Ok(specs),
         }
+    }
+
+    fn kubernetes_families(&self, options: &Kubernetes) -> Result<Vec<IpFamily>, KeyError> {
+        let nodes = self.members();
+        let is_used = |network: &&Network| nodes.iter().any(|node| node.nic_on(&network.name).is_some());
+        families(options, &Vec::from_iter(self.engine_networks().filter(is_used)))
     }
 
     /// Returns the port forward for the cluster's registry, if it has one.
@@ -495,6 +544,11 @@ struct Ranges {
 /// An address range that is in use, and a description of its owner.
 type UsedRange = (IpNet, String);
 
+fn network_ranges(spec: &ClusterSpec) -> Vec<UsedRange> {
+    let of_network = |n| prefixes_of(n).map(move |(_, prefix)| (prefix, format!("network {}", n.name)));
+    spec.networks.iter().flat_map(of_network).collect()
+}
+
 impl Ranges {
     fn resolve(
         spec: &ClusterSpec,
@@ -502,12 +556,7 @@ impl Ranges {
         families: &[IpFamily],
         nodes: &[ResolvedNode],
     ) -> Result<Self, KeyError> {
-        let owner = |n: &Network| format!("network {}", n.name);
-        let mut taken: Vec<UsedRange> = spec
-            .networks
-            .iter()
-            .flat_map(|n| prefixes_of(n).map(move |(_, prefix)| (prefix, owner(n))))
-            .collect();
+        let mut taken = network_ranges(spec);
         // Reserve the explicit ranges first, so that the defaults avoid them.
         let pods = explicit_ranges("pod_cidrs", &options.pod_cidrs, families, &mut taken)?;
         let services = explicit_ranges("service_cidrs", &options.service_cidrs, families, &mut taken)?;
@@ -565,7 +614,7 @@ fn explicit_ranges(
 /// Picks the first candidate in each family that does not overlap a used range.
 fn default_ranges(
     key: &str,
-    candidates: &[&str],
+    candidates: &[impl AsRef<str>],
     families: &[IpFamily],
     taken: &mut Vec<UsedRange>,
 ) -> Result<Vec<IpNet>, KeyError> {
@@ -573,7 +622,7 @@ fn default_ranges(
     for family in families {
         let all = candidates
             .iter()
-            .filter_map(|c| c.parse::<IpNet>().ok())
+            .filter_map(|c| c.as_ref().parse::<IpNet>().ok())
             .filter(|c| IpFamily::of_range(c) == *family);
         let free = all.into_iter().find(|c| !taken.iter().any(|(r, _)| overlap(r, c)));
         let Some(free) = free else {
@@ -674,6 +723,11 @@ fn check_labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), KeyError
             return fail(&format!("nodes.{node}"), format!("{node} is not a node of this cluster"));
         }
         check(&format!("nodes.{node}."), &own.labels)?;
+        if let Some(version) = &own.version {
+            version
+                .check_release()
+                .or_else(|reason| fail(&format!("nodes.{node}.version"), reason.to_string()))?;
+        }
         for (at, taint) in own.taints.iter().flatten().enumerate() {
             let same = |other: &&Taint| other.key == taint.key && other.effect == taint.effect;
             if let Some(other) = own.taints.iter().flatten().take(at).find(same) {

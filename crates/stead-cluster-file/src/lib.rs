@@ -24,7 +24,7 @@ pub mod topology;
 mod unused;
 
 pub use fault_rule::{FaultRule, Targets};
-pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions, registries};
+pub use kubernetes::{ClusterOptions, Cni, CniManifests, IpFamily, Kubernetes, NodeOptions, registries};
 pub use lab::{LinkRule, Naming, Role, RoleCounts, RouteRule};
 pub use mounts::Mount;
 pub use partition::separation;
@@ -236,6 +236,10 @@ pub struct MachineDefaults {
     /// Additional kernel command-line arguments. Valid only for backends that boot their own kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel_arguments: Option<Vec<String>>,
+    /// The model of the network interfaces. Defaults to `virtio`. Other models require `backend: qemu`, and an image whose
+    /// kernel has their driver, such as `metal` or `kubernetes-metal`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nic_model: Option<stead_spec::NicModel>,
     /// The remote cluster to run on, as named with `stead fleet trust`. Requires `backend: incus`, and must be the same
     /// for all nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -615,6 +619,8 @@ impl ClusterSpec {
         for (key, paths) in self.kubernetes.iter().flat_map(Kubernetes::manifests_by_key) {
             files.extend(paths.iter().enumerate().map(|(i, path)| (format!("{key}[{i}]"), path.clone())));
         }
+        let plugins = self.kubernetes.iter().flat_map(|kubernetes| kubernetes.cni_plugins.iter().enumerate());
+        files.extend(plugins.map(|(i, path)| (format!("kubernetes.cni_plugins[{i}]"), path.clone())));
         let from = self.kubernetes.as_ref().and_then(|kubernetes| kubernetes.from.clone());
         files.extend(from.map(|path| ("kubernetes.from".to_owned(), path)));
         files
@@ -703,7 +709,7 @@ mod tests {
         assert!(err("nodes: [{name: a}, {name: a}]").contains("a is listed twice"));
         // Errors inside an untagged enum have the same format as other errors.
         insta::assert_snapshot!(err("nodes:\n  - name: a\n    disk: []"), @r#"c.yaml:5:5: unknown key "disk", expected one of name, role, machine, overlays, addresses, mac, macs, hostname, aliases, after, routes"#);
-        insta::assert_snapshot!(err("nodes:\n  - {name: a, machine: {memmory: 1GiB}}"), @r#"c.yaml:4:25: unknown key "memmory", expected one of backend, cpus, memory, disks, persistent_root, fork, kernel_arguments, remote, privileged; did you mean "memory"?"#);
+        insta::assert_snapshot!(err("nodes:\n  - {name: a, machine: {memmory: 1GiB}}"), @r#"c.yaml:4:25: unknown key "memmory", expected one of backend, cpus, memory, disks, persistent_root, fork, kernel_arguments, nic_model, remote, privileged; did you mean "memory"?"#);
         insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a node count, a count per role, or a list of nodes"#);
         insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a node count, a count per role, or a list of nodes");
         insta::assert_snapshot!(err("engine: docker"), @r#"c.yaml:3:1: unknown variant "docker", expected one of none, incus, lxd, kubernetes"#);

@@ -2,7 +2,7 @@
 //!
 //! The limits are checked before anything else, which bounds the time and memory that the other checks use.
 
-use super::{ClusterSpec, MAX_NODES, Nodes, RouteRule};
+use super::{ClusterOptions, ClusterSpec, MAX_NODES, Nodes, RouteRule};
 use serde::Serialize;
 use stead_core::{
     KeyError,
@@ -63,9 +63,11 @@ pub(super) fn check_lists(spec: &ClusterSpec) -> Result<(), KeyError> {
             ("pod_cidrs", k.pod_cidrs.len()),
             ("service_cidrs", k.service_cidrs.len()),
             ("load_balancer_cidrs", k.load_balancer_cidrs.as_ref().map_or(0, Vec::len)),
+            ("clusters", k.clusters.values().map(ClusterOptions::entries).sum()),
             ("api_names", k.api_names.len()),
             ("manifests", k.manifest_paths().count()),
             ("images", k.images.len()),
+            ("cni_plugins", k.cni_plugins.len()),
             ("labels", k.labels.len()),
         ] {
             check_count(&format!("kubernetes.{key}"), "entries", count, MAX_ENTRIES)?;

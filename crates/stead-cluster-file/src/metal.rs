@@ -89,11 +89,20 @@ fn other_binaries(spec: &ClusterSpec) -> Vec<(String, String)> {
     const REASON: &str =
         "is not supported on bare metal; put the binaries into the image with a recipe's `programs`";
     let Some(kubernetes) = &spec.kubernetes else { return Vec::new() };
-    [("kubernetes.version", kubernetes.version.is_some()), ("kubernetes.from", kubernetes.from.is_some())]
-        .into_iter()
-        .filter(|(_, is_set)| *is_set)
-        .map(|(key, _)| (key.to_owned(), REASON.to_owned()))
-        .collect()
+    let of_nodes =
+        kubernetes.nodes.iter().map(|(node, own)| (format!("nodes.{node}.version"), own.version.is_some()));
+    let keys = [
+        ("version".to_owned(), kubernetes.version.is_some()),
+        ("from".to_owned(), kubernetes.from.is_some()),
+        ("cni_plugins".to_owned(), !kubernetes.cni_plugins.is_empty()),
+    ];
+    let set = keys.into_iter().chain(of_nodes).filter(|(_, is_set)| *is_set);
+    let mut found = Vec::from_iter(set.map(|(key, _)| (format!("kubernetes.{key}"), REASON.to_owned())));
+    if !kubernetes.clusters.is_empty() {
+        let reason = "is not supported on bare metal; give each cluster a file of its own";
+        found.push(("kubernetes.clusters".to_owned(), reason.to_owned()));
+    }
+    found
 }
 
 /// Returns the paths of the keys that have no effect, each with the reason.
@@ -108,6 +117,7 @@ fn ignored_keys(
         for (key, is_set) in [
             ("backend", machine.backend.is_some_and(|b| b != BackendChoice::Auto && !b.is_bare_metal())),
             ("cpus", machine.cpus.is_some()),
+            ("nic_model", machine.nic_model.is_some()),
             ("memory", machine.memory.is_some()),
             ("fork", machine.fork == Some(true)),
         ] {

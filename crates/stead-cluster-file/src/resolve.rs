@@ -324,6 +324,7 @@ impl MachineDefaults {
             disks: by.disks.clone().or_else(|| self.disks.clone()),
             persistent_root: by.persistent_root.or(self.persistent_root),
             fork: by.fork.or(self.fork),
+            nic_model: by.nic_model.or(self.nic_model),
             remote: self.remote.clone(),
             privileged: by.privileged.or(self.privileged),
             kernel_arguments: by.kernel_arguments.clone().or_else(|| self.kernel_arguments.clone()),

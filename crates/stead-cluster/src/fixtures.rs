@@ -78,6 +78,8 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
         members: Default::default(),
         leaving: BTreeMap::new(),
         restoring: None,
+        resetting: None,
+        restoring_cluster: None,
         stopped: false,
         machine_resources: false,
         default_disks: false,

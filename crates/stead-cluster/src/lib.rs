@@ -54,9 +54,15 @@ pub struct Host {
     pub registry: stead_image::transfer::Access,
     /// The builds that image names stand for during a test.
     pub pins: stead_image::store::Pins,
+    /// The Kubernetes cluster that the command concerns, in a lab with several.
+    pub selected: Option<stead_core::NodeName>,
 }
 
 impl Host {
+    pub fn selecting(&self, cluster: Option<&stead_core::NodeName>) -> Self {
+        Self { selected: cluster.cloned(), ..self.clone() }
+    }
+
     /// Returns the path of this release's `stead-node`.
     pub fn stead_node(&self) -> PathBuf {
         self.exe.with_file_name("stead-node")

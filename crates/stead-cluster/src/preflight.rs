@@ -1,7 +1,7 @@
 //! Determines what a cluster needs from this host, and checks for missing programs before anything is created.
 
 use crate::{ClusterError, Host, apply::prepare::binaries};
-use std::{fs, io, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs, io, path::Path, time::Duration};
 use stead_cluster_file::ClusterSpec;
 use stead_core::{EngineKind, Failure, FailureKind};
 use stead_image::programs::elf::{Executable, identify};
@@ -70,19 +70,24 @@ pub fn needs(spec: &ClusterSpec, host: &HostFacts) -> Needs {
     }
 }
 
-/// Returns the Kubernetes release that must be downloaded before `up`. The cluster's image must be in a store.
-pub fn missing_release(host: &Host, spec: &ClusterSpec) -> Result<Option<KubernetesVersion>, ClusterError> {
-    if spec.kubernetes.as_ref().is_none_or(|kubernetes| kubernetes.version.is_none()) {
-        return Ok(None);
+/// Returns the Kubernetes releases that must be downloaded before `up`. The cluster's image must be in a store.
+pub fn missing_releases(
+    host: &Host,
+    spec: &ClusterSpec,
+) -> Result<BTreeSet<KubernetesVersion>, ClusterError> {
+    if spec.resolve().iter().all(|node| spec.kubernetes_version(node).is_none()) {
+        return Ok(BTreeSet::new());
     }
     let (image_store, store) = (host.stores().of(&spec.image)?, host.store()?);
     let (_, image) = image_store.native_manifest(&spec.image)?;
     if !image.engine.has_control_planes() {
         // `up` reports that the cluster file does not fit the image.
-        return Ok(None);
+        return Ok(BTreeSet::new());
     }
-    let needed = binaries::needed_release(spec, (&image_store, &image), &store)?;
-    Ok(needed.filter(|version| stead_image::kubernetes::release::cached(&store, version).is_none()).cloned())
+    let mut needed =
+        BTreeSet::from_iter(binaries::needed_releases(spec, (&image_store, &image), &store)?.into_values());
+    needed.retain(|version| stead_image::kubernetes::release::cached(&store, version).is_none());
+    Ok(needed)
 }
 
 /// Returns whether an engine runs system containers.

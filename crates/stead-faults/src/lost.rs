@@ -49,6 +49,7 @@ mod tests {
             exe: "stead".into(),
             registry: Default::default(),
             pins: Default::default(),
+            selected: None,
         };
         let cluster = Cluster::inspect(&host, &"lab".parse().unwrap()).unwrap();
         let cluster = cluster.try_lock().unwrap().unwrap();

@@ -436,6 +436,8 @@ pub enum DriveFormat {
 pub struct Nic {
     pub mac: MacAddress,
     pub link: Link,
+    #[serde(default, skip_serializing_if = "stead_spec::NicModel::is_virtio")]
+    pub model: stead_spec::NicModel,
     /// The MTU to advertise to the guest. A [`Link::Bridge`] specifies its own MTU instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
@@ -459,6 +461,7 @@ impl Nic {
         Self {
             mac,
             link,
+            model: Default::default(),
             mtu: None,
             has_metadata: false,
             rx: Limits::default(),

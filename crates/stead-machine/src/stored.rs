@@ -169,9 +169,12 @@ impl StoredMachine for NodeMachine {
         for MachineDisk { serial, path, size } in self.disks.iter().cloned() {
             drives.push(Drive { serial, path, size: Some(size), ..Drive::default() });
         }
-        let nic = |(index, MachineNic { name, bridge, mac, mtu })| {
+        let nic = |(index, MachineNic { name, bridge, mac, mtu, model })| {
             let (id, netns) = (link_id(&self.name, index), self.netns.clone());
-            Nic::new(mac, Link::Bridge(BridgePort { id, interface: name, bridge, mtu, netns }))
+            Nic {
+                model,
+                ..Nic::new(mac, Link::Bridge(BridgePort { id, interface: name, bridge, mtu, netns }))
+            }
         };
         let supplied = self.supplied.as_ref();
         Machine {
@@ -222,6 +225,8 @@ pub struct MachineNic {
     pub bridge: String,
     pub mac: MacAddress,
     pub mtu: u16,
+    #[serde(default, skip_serializing_if = "stead_spec::NicModel::is_virtio")]
+    pub model: stead_spec::NicModel,
 }
 
 #[cfg(test)]
@@ -253,6 +258,7 @@ pub(crate) mod tests {
                 size: Bytes::gib(4),
             }],
             nics: vec![MachineNic {
+                model: Default::default(),
                 name: "eth0".into(),
                 bridge: "lan".into(),
                 mac: "02:00:00:00:00:01".parse().unwrap(),

@@ -87,6 +87,9 @@ pub struct EngineLine {
     /// The node's role, on Kubernetes only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part: Option<KubernetesRole>,
+    /// The node's Kubernetes cluster, in a lab with several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<NodeName>,
     /// What an Incus or LXD member provides to its containers. `None` if the agent does not report it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub containers: Option<ContainerFeatures>,
@@ -182,6 +185,7 @@ pub async fn status_with_agents(
     let layout = host.any_layout(cluster);
     stead_cluster::state::formats::check_cluster(&layout)?;
     let record = Record::require(&layout)?;
+    record.select(host.selected.as_ref())?;
     let site = host.site(cluster)?;
     let is_metal = !site.controls(Capability::Machines);
     let (observed, agents) = site.observe(&layout, known).await?;
@@ -204,7 +208,8 @@ pub async fn status_with_agents(
     }
     let mut unmet: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let control_planes = record.api_nodes();
-    let mut all: Vec<NodeInfo> = record.spec.resolve().into_iter().map(NodeInfo::from_spec).collect();
+    let mut all: Vec<NodeInfo> =
+        record.spec.resolve().into_iter().map(|node| NodeInfo::from_spec(&record, node)).collect();
     for name in record.remaining(&layout) {
         warnings.push(match is_metal {
             true => format!("{name} is no longer in the cluster file, but is still a member; run `stead up {cluster}` to remove it"),
@@ -217,6 +222,7 @@ pub async fn status_with_agents(
         let seen = observed.nodes.get(&name);
         all.push(NodeInfo::remaining(name, seen));
     }
+    all.retain(|node| host.selected.is_none() || node.cluster == host.selected);
     for resolved in all {
         let is_control_plane = control_planes.contains(&resolved.name);
         let part = if is_control_plane { KubernetesRole::ControlPlane } else { KubernetesRole::Worker };
@@ -275,6 +281,7 @@ pub async fn status_with_agents(
                 kind: engine,
                 state,
                 part: engine.has_control_planes().then_some(part),
+                cluster: resolved.cluster,
                 containers,
             },
             name: resolved.name,
@@ -293,12 +300,13 @@ pub async fn status_with_agents(
     let online = nodes
         .iter()
         .filter(|n| n.engine.part != Some(KubernetesRole::Worker) && n.phase != "stopping")
-        .find(|n| {
+        .filter(|n| {
             n.agent.as_ref().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.state == EngineState::Online)
         });
-    if let Some(agent) = online.and_then(|n| agents.get(&n.name)) {
+    let first_of_clusters = BTreeMap::from_iter(online.rev().map(|n| (&n.engine.cluster, &n.name)));
+    for agent in first_of_clusters.into_values().filter_map(|name| agents.get(name)) {
         match agent.within(LIST_TIMEOUT, agent.instances()).await {
-            Some(Ok(list)) => instances = list,
+            Some(Ok(list)) => instances.extend(list),
             Some(Err(e)) => warnings.push(format!("instances: {}", stead_cluster::error::chain(&e))),
             None => warnings.push("instances: the engine did not respond in time".to_owned()),
         }
@@ -325,15 +333,17 @@ fn published(network: &HostNetworkSpec) -> Vec<Published> {
 struct NodeInfo {
     name: NodeName,
     is_member: bool,
+    cluster: Option<NodeName>,
     backend: BackendChoice,
     addresses: Vec<String>,
 }
 
 impl NodeInfo {
-    fn from_spec(node: ResolvedNode) -> Self {
+    fn from_spec(record: &Record, node: ResolvedNode) -> Self {
         let addresses = node.nics.iter().flat_map(|n| n.addresses.iter().map(|a| a.addr().to_string()));
         Self {
             addresses: addresses.collect(),
+            cluster: record.spec.cluster_of(&node).cloned(),
             name: node.name,
             is_member: node.is_member,
             backend: node.backend,
@@ -343,7 +353,8 @@ impl NodeInfo {
     fn remaining(name: NodeName, seen: Option<&ObservedNode>) -> Self {
         let interfaces = seen.and_then(|o| o.spec.as_ref()).into_iter().flat_map(|s| &s.network.interfaces);
         let addresses = interfaces.flat_map(|i| i.addresses.iter().map(|a| a.addr().to_string()));
-        Self { addresses: addresses.collect(), name, is_member: true, backend: BackendChoice::Auto }
+        let cluster = seen.and_then(|o| o.spec.as_ref()?.kubernetes_cluster().cloned());
+        Self { addresses: addresses.collect(), name, is_member: true, cluster, backend: BackendChoice::Auto }
     }
 }
 

@@ -49,6 +49,11 @@ impl Backend {
         matches!(self, Self::Namespace | Self::Qemu)
     }
 
+    /// Returns whether a machine can have another [`NicModel`](crate::NicModel) than virtio.
+    pub fn supports_nic_models(self) -> bool {
+        self == Self::Qemu
+    }
+
     /// Returns whether this host can make the reads and writes of a machine's disk fail.
     pub fn supports_disk_errors(self) -> bool {
         matches!(self, Self::Namespace | Self::Qemu)

@@ -27,6 +27,7 @@ pub use go::GoVersion;
 pub use machine::MachineFile;
 pub use machines::{
     disk_role::{DATA_SERIAL, DiskRole},
+    nic_model::NicModel,
     publish::Publish,
 };
 pub use manifest::{Artifact, Manifest};

@@ -197,6 +197,7 @@ pub fn host(state_dir: PathBuf, own: &Path, context: &Context) -> Host {
         registry: context.registry.clone(),
         user_dir: own.to_owned(),
         pins: Default::default(),
+        selected: None,
     }
 }
 

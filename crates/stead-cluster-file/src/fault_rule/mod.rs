@@ -41,7 +41,8 @@ macro_rules! define_rule {
             /// Target: the service of `node` with this name, such as `etcd`.
             #[serde(default, skip_serializing_if = "Option::is_none")]
             pub service: Option<String>,
-            /// Target: a Kubernetes pod, as `NAME` or `NAMESPACE/NAME`. In a scenario, also a target that selects pods.
+            /// Target: a Kubernetes pod, as `NAME` or `NAMESPACE/NAME`. In a lab with several clusters, `CLUSTER:` comes first. In a
+            /// scenario, also a target that selects pods.
             #[serde(default, skip_serializing_if = "Option::is_none")]
             pub pod: Option<String>,
             /// Target: an Incus or LXD instance, as `NAME` or `PROJECT/NAME`.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use stead_core::{EngineKind, KeyError, names::NodeName, text::check_count};
 use stead_spec::{
     Backend, BackendChoice,
-    faults::{Fault, Process, Reaction, Sign, Timing, Watch},
+    faults::{Fault, PodEffect, Process, Reaction, Sign, Timing, Watch},
 };
 
 /// The most faults on a timeline, counting a rule once for each of its nodes.
@@ -24,6 +24,10 @@ pub struct Targets<'a> {
     watch: Watch,
     /// `None` until the image is known, if the cluster file names no engine.
     pub engine: Option<EngineKind>,
+    /// The keys of `kubernetes.clusters`.
+    clusters: Vec<NodeName>,
+    /// The cluster of the pods whose names do not say.
+    pub selected: Option<NodeName>,
 }
 
 type Resolved<T> = Result<T, KeyError>;
@@ -39,6 +43,8 @@ impl<'a> Targets<'a> {
             is_remote: spec.machine.remote.is_some(),
             watch: spec.watch.clone(),
             engine: spec.engine_kind(),
+            clusters: spec.cluster_names(),
+            selected: None,
         }
     }
 
@@ -71,7 +77,7 @@ impl<'a> Targets<'a> {
                 self.select(nodes)?.map(of_node).collect()
             }
             Action::Process { nodes, process, effect } => {
-                self.check_engine(process)?;
+                let process = &self.process("pod", process)?;
                 let named = self.select(nodes)?.map(|node| Some(node.name.clone()));
                 let anywhere = nodes.is_empty().then_some(None);
                 named
@@ -80,8 +86,12 @@ impl<'a> Targets<'a> {
                     .collect()
             }
             Action::PodTraffic { pod, effect } => {
-                self.check_engine(pod)?;
-                vec![Fault::PodTraffic { pod: pod.clone(), effect: effect.clone() }]
+                let pod = self.process("pod", pod)?;
+                let effect = match effect {
+                    PodEffect::DropPeer(peer) => PodEffect::DropPeer(self.process("peer_pod", peer)?),
+                    other => other.clone(),
+                };
+                vec![Fault::PodTraffic { pod, effect }]
             }
         };
         let faults = match &rule.trigger {
@@ -160,7 +170,7 @@ impl<'a> Targets<'a> {
                 })
             }
             Target::Process(nodes, process) => {
-                self.check_engine(&process)?;
+                let process = self.process("pod", &process)?;
                 let nodes = names(&nodes)?;
                 Box::new(move |fault| {
                     fault.process() == Some(&process) && (nodes.is_empty() || is_on(fault, &nodes))
@@ -208,6 +218,27 @@ impl<'a> Targets<'a> {
                 fail("one_way", "the groups of a one-way partition cannot overlap")
             }
             _ => Ok(Fault::Partition { groups, one_way }),
+        }
+    }
+
+    /// Checks a process, and adds its cluster to the name of a pod if the lab has several. They may have pods of the same name.
+    fn process(&self, key: &str, process: &Process) -> Resolved<Process> {
+        self.check_engine(process)?;
+        let Process::Pod(name) = process else { return Ok(process.clone()) };
+        let names = Vec::from_iter(self.clusters.iter().map(NodeName::as_str));
+        match (process.cluster(), &self.selected, names.first()) {
+            (None, _, None) => Ok(process.clone()),
+            (Some(cluster), _, None) => {
+                fail(key, format!("there is no cluster {cluster}, because `kubernetes.clusters` is not set"))
+            }
+            (Some(cluster), ..) if names.contains(&cluster) => Ok(process.clone()),
+            (Some(cluster), ..) => {
+                fail(key, format!("there is no cluster {cluster}; the lab has {}", names.join(", ")))
+            }
+            (None, Some(selected), _) => Ok(process.in_cluster(selected)),
+            (None, None, Some(first)) => {
+                fail(key, format!("the lab has several clusters; name the pod's, as in {first}:{name}"))
+            }
         }
     }
 

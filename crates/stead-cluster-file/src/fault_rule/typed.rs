@@ -314,8 +314,14 @@ fn service(name: String) -> Result<Process, KeyError> {
 }
 
 fn pod(key: &str, name: String) -> Result<Process, KeyError> {
-    check_name(key, &name, 2)?;
-    Ok(Process::Pod(if name.contains('/') { name } else { format!("default/{name}") }))
+    let (cluster, name) =
+        name.split_once(':').map_or((None, name.as_str()), |(cluster, name)| (Some(cluster), name));
+    check_name(key, name, 2)?;
+    let pod = Process::Pod(if name.contains('/') { name.to_owned() } else { format!("default/{name}") });
+    match cluster {
+        Some(cluster) => Ok(pod.in_cluster(&node_name(key, cluster)?)),
+        None => Ok(pod),
+    }
 }
 
 fn instance(name: &str) -> Result<Process, KeyError> {

@@ -6,7 +6,7 @@ use crate::{
     check::{overlap, prefixes_of},
 };
 use ipnet::IpNet;
-use std::{collections::BTreeSet, net::IpAddr, ops::RangeInclusive};
+use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, ops::RangeInclusive};
 use stead_core::KeyError;
 
 /// An address that is in use.
@@ -16,6 +16,12 @@ struct Used {
     owner: String,
     /// Whether it belongs to a router, a tester, a gateway or a name server.
     is_of_other_machine: bool,
+}
+
+impl Used {
+    fn api(address: IpAddr) -> Self {
+        Self { address, owner: "the API address".to_owned(), is_of_other_machine: false }
+    }
 }
 
 /// Returns the addresses of the host, the gateways, the name servers and all nodes, and those that no interface can have.
@@ -53,12 +59,15 @@ impl ClusterSpec {
     /// Checks that the file's load balancer ranges contain no address of another machine. A stored cluster is exempt, because
     /// its nodes skip such addresses.
     pub(crate) fn check_load_balancer_ranges(&self) -> Result<(), KeyError> {
-        let Some(ranges) = self.kubernetes.as_ref().and_then(|options| options.load_balancer_cidrs.as_ref())
-        else {
-            return Ok(());
-        };
-        let used = used_addresses(self);
-        ranges.iter().enumerate().try_for_each(|(at, range)| check_unused(at, &range.trunc(), used.iter()))
+        for cluster in self.split() {
+            let ranges =
+                cluster.kubernetes.iter().flat_map(|options| options.load_balancer_cidrs.iter().flatten());
+            let used = LazyCell::new(|| used_addresses(&cluster));
+            for (at, range) in ranges.enumerate() {
+                check_unused(at, &range.trunc(), used.iter()).map_err(|error| cluster.locate(error))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -110,21 +119,11 @@ pub(super) fn load_balancers(
     if let Some(address) = options.api_address {
         check_api_address(spec, address, &members[..options.control_planes() as usize], &used)
             .or_else(|reason| fail("api_address", format!("{address} {reason}")))?;
-        used.push(Used { address, owner: "the API address".to_owned(), is_of_other_machine: false });
+        used.push(Used::api(address));
     }
     let pools = match &options.load_balancer_cidrs {
         Some(given) => Vec::from_iter(given.iter().map(IpNet::trunc)),
-        None => {
-            let own = members
-                .first()
-                .and_then(|first| spec.engine_nic(first))
-                .map_or(&[][..], |nic| &nic.addresses);
-            let of = |family: &IpFamily| {
-                let prefix = own.iter().find(|address| IpFamily::of_range(address) == *family)?.trunc();
-                default_range(prefix, &used)
-            };
-            families.iter().filter_map(of).collect()
-        }
+        None => default_pools(spec, families, &[]),
     };
     for (at, range) in pools.iter().enumerate() {
         let reject =
@@ -155,14 +154,32 @@ pub(super) fn load_balancers(
     Ok(pools)
 }
 
+/// Returns a pool for each family in the engine network of the first member. They avoid the ranges `of_others`.
+pub(super) fn default_pools(spec: &ClusterSpec, families: &[IpFamily], of_others: &[IpNet]) -> Vec<IpNet> {
+    let mut used = used_addresses(spec);
+    let api_address = spec.kubernetes.as_ref().and_then(|options| options.api_address);
+    used.extend(api_address.map(Used::api));
+    let members = spec.members();
+    let own = members.first().and_then(|first| spec.engine_nic(first)).map_or(&[][..], |nic| &nic.addresses);
+    let of = |family: &IpFamily| {
+        let prefix = own.iter().find(|address| IpFamily::of_range(address) == *family)?.trunc();
+        default_range(prefix, &used, of_others)
+    };
+    families.iter().filter_map(of).collect()
+}
+
 /// Returns the default pool in a network. If another machine is in the usual range, the pool goes below it. Routers and testers
 /// are numbered upwards, so further ones do not move the pool again.
-fn default_range(prefix: IpNet, used: &[Used]) -> Option<IpNet> {
-    let is_free = |range: &IpNet| used.iter().all(|used| !range.contains(&used.address));
+fn default_range(prefix: IpNet, used: &[Used], of_others: &[IpNet]) -> Option<IpNet> {
+    let is_free = |range: &IpNet| {
+        used.iter().all(|used| !range.contains(&used.address))
+            && of_others.iter().all(|other| !overlap(other, range))
+    };
     let is_usual =
         |range: &IpNet| used.iter().all(|used| used.is_of_other_machine || !range.contains(&used.address));
     let usual = candidates(prefix, 2..=2).into_iter().find(is_usual).filter(is_free);
-    usual.or_else(|| candidates(prefix, 2..=4).into_iter().find(is_free))
+    let last_position = 4 + of_others.len() as u32;
+    usual.or_else(|| candidates(prefix, 2..=last_position).into_iter().find(is_free))
 }
 
 /// Returns subnets of a network that are usually unused, in order of preference.

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_agent::Client;
-use stead_core::EngineFacts;
+use stead_core::{EngineFacts, NodeName};
 use stead_files::partial::PartialFile;
 use stead_spec::agent::{BACKUP, EngineState};
 use tokio::fs::File;
@@ -20,8 +20,13 @@ const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
 
 /// Saves a backup in the cluster's state directory, and returns its path. The previous one gets a number, because it may
 /// be the only one from before a failed upgrade.
-pub(crate) async fn save_automatic(layout: &Layout, agent: &Client) -> Result<PathBuf, ClusterError> {
-    let file = layout.backup();
+pub(crate) async fn save_automatic(
+    layout: &Layout,
+    selected: Option<&NodeName>,
+    agent: &Client,
+) -> Result<PathBuf, ClusterError> {
+    let file =
+        selected.map_or_else(|| layout.backup(), |name| layout.dir().join(format!("{name}.backup.tar")));
     keep_previous(&file).map_err(ClusterError::file("keep", &file))?;
     fetch(layout, agent, &file).await?;
     Ok(file)
@@ -62,7 +67,8 @@ pub async fn save_before_restore(
 
 /// Gives `file` a second, numbered name, if it exists.
 fn keep_previous(file: &Path) -> io::Result<()> {
-    let kept = next_numbered(file.parent().unwrap_or(file), "backup")?;
+    let stem = file.file_stem().unwrap_or_default().to_string_lossy();
+    let kept = next_numbered(file.parent().unwrap_or(file), &stem)?;
     stead_os::ignore_missing(fs::hard_link(file, &kept))?;
     stead_files::sync_entry(&kept)
 }

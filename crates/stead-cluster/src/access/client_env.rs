@@ -86,7 +86,7 @@ async fn engine_access(
     // Clients connect to a bare-metal node directly.
     let address = published.or_else(|| bare_metal::api_address(&layout, &node));
     let address = address.ok_or_else(|| remote::never_started(&node))?;
-    let request = access_request(&layout, &operator, address);
+    let request = access_request(&layout, record.spec.selected(), &operator, address);
     // This is the first request that needs the engine's database.
     let access = agent.access(&request).map_err(ClusterError::from);
     let access = quorum::with_quorum_check(async || probe(record, netns.as_deref(), &agent).await, access)
@@ -98,13 +98,14 @@ async fn engine_access(
 /// Returns the request that makes an engine trust the operator. Clients will reach the engine at `address`.
 pub(crate) fn access_request(
     layout: &Layout,
+    selected: Option<&NodeName>,
     operator: &stead_agent::Identity,
     address: SocketAddr,
 ) -> AccessRequest {
     AccessRequest {
         cluster: layout.cluster().clone(),
         address,
-        directory: layout.client(),
+        directory: layout.client_of(selected),
         client: format!("{OPERATOR_PREFIX}{}", layout.cluster()),
         certificate_pem: operator.certificate_pem.clone(),
     }
@@ -115,8 +116,13 @@ pub(crate) fn published_address(layout: &Layout, record: &Record) -> Result<Sock
     let network: Option<HostNetworkSpec> = state::read_json(&layout.network().join("network.json"))?;
     // A control plane's certificate only covers addresses that are known in advance.
     let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
+    let first = record.spec.selected().and_then(|_| record.api_nodes().into_iter().next());
     network
-        .and_then(|network| address(&network, &stead_network::observe(&network)?.listening, port))
+        .and_then(|network| {
+            let listening = stead_network::observe(&network)?.listening;
+            let Some(first) = first else { return address(&network, &listening, port) };
+            listening.get(network.publish.iter().position(|one| one.publish.node == first)?).copied()
+        })
         .ok_or_else(|| NotUp::Cluster(layout.cluster().clone()).into())
 }
 
@@ -285,7 +291,10 @@ fn is_serving(engine: EngineState) -> bool {
 /// # Errors
 /// Fails if the cluster does not run Kubernetes, or for the same reasons as [`client_env`].
 pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, ClusterError> {
-    Record::require(&host.any_layout(cluster))?.require_kubernetes("kubeconfigs")?;
+    let record = Record::require(&host.any_layout(cluster))?;
+    record.require_kubernetes("kubeconfigs")?;
+    let context =
+        kubeconfig::context_name(cluster, record.select_one(host.selected.as_ref())?.spec.selected());
     let env = client_env(host, cluster).await?;
     let invalid = |problem| ClusterError::ClientConfig { node: env.node.clone(), problem: Box::new(problem) };
     let path = env.environment.get(EngineFacts::KUBERNETES.client_variable).map(PathBuf::from);
@@ -294,7 +303,7 @@ pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, Clu
     let config = text::from_yaml(&path.display().to_string(), &text);
     let config = config.map_err(|e| invalid(ClientConfigError::Syntax(e)))?;
     let base_dir = path.parent().unwrap_or(&env.dir);
-    kubeconfig::embedded(cluster, &config, |file| std::fs::read(base_dir.join(file))).map_err(invalid)
+    kubeconfig::embedded(&context, &config, |file| std::fs::read(base_dir.join(file))).map_err(invalid)
 }
 
 /// Returns a client for the cluster's Incus or LXD, and makes the engine trust the operator's certificate.
@@ -314,9 +323,9 @@ pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client,
 /// not allowed.
 pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv, ClusterError> {
     let layout = host.any_layout(cluster);
-    let EngineAccess { access, operator, address, node, .. } =
-        engine_access(host, cluster, &Record::require(&layout)?).await?;
-    let dir = layout.client();
+    let record = Record::require(&layout)?.select_one(host.selected.as_ref())?;
+    let EngineAccess { access, operator, address, node, .. } = engine_access(host, cluster, &record).await?;
+    let dir = layout.client_of(record.spec.selected());
     check(&access, &dir)
         .map_err(|reason| ClusterError::ClientConfig { node: node.clone(), problem: Box::new(reason) })?;
     let own = |name: &str, text: &str| AccessFile { name: name.into(), mode: 0o600, bytes: text.into() };

@@ -22,7 +22,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_core::{ClusterName, text};
+use stead_core::{ClusterName, NodeName, text};
 use stead_os::poll::Poller;
 
 /// How long to wait while another process holds the kubeconfig lock.
@@ -30,13 +30,13 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the cluster's kubeconfig context name. It is prefixed to avoid clashing with the user's other clusters.
-pub fn context_name(cluster: &ClusterName) -> String {
-    format!("stead-{cluster}")
+pub(crate) fn context_name(cluster: &ClusterName, selected: Option<&NodeName>) -> String {
+    selected.map_or_else(|| format!("stead-{cluster}"), |name| format!("stead-{cluster}.{name}"))
 }
 
 /// Returns a copy of the engine's kubeconfig with all referenced certificate files embedded.
 pub(crate) fn embedded(
-    cluster: &ClusterName,
+    name: &str,
     engine: &Value,
     read: impl Fn(&str) -> io::Result<Vec<u8>>,
 ) -> Result<Value, ClientConfigError> {
@@ -55,7 +55,6 @@ pub(crate) fn embedded(
         .pointer("/clusters/0/cluster/server")
         .and_then(Value::as_str)
         .ok_or_else(|| missing("server"))?;
-    let name = context_name(cluster);
     Ok(json!({
         "apiVersion": "v1",
         "kind": "Config",
@@ -256,7 +255,7 @@ mod tests {
             "clusters": [{"name": "x", "cluster": {"server": "https://127.0.0.1:1", "certificate-authority-data": "Q0E="}}],
             "users": [{"name": "x", "user": {"client-certificate": "client.crt", "client-key": "client.key"}}],
         });
-        embedded(&"demo".parse().unwrap(), &engine, |file| Ok(file.as_bytes().to_vec())).unwrap()
+        embedded("stead-demo", &engine, |file| Ok(file.as_bytes().to_vec())).unwrap()
     }
 
     #[test]
@@ -265,8 +264,7 @@ mod tests {
         assert_eq!(config["current-context"], "stead-demo");
         assert_eq!(config["clusters"][0]["cluster"]["certificate-authority-data"], "Q0E=");
         assert_eq!(config["users"][0]["user"]["client-key-data"], STANDARD.encode("client.key"));
-        let reason =
-            embedded(&"demo".parse().unwrap(), &json!({"clusters": []}), |_| Ok(vec![])).unwrap_err();
+        let reason = embedded("stead-demo", &json!({"clusters": []}), |_| Ok(vec![])).unwrap_err();
         assert_eq!(reason.to_string(), "has no server");
     }
 

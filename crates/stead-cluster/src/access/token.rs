@@ -33,7 +33,7 @@ const KUBEADM_INIT_CONFIG: &str = "/etc/kubernetes/kubeadm-init.yaml";
 /// Fails if the cluster does not run Kubernetes, no control plane responds, or kubeadm fails.
 pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, ClusterError> {
     let layout = host.any_layout(cluster);
-    let record = Record::require(&layout)?;
+    let record = Record::require(&layout)?.select_one(host.selected.as_ref())?;
     record.require_kubernetes("join tokens")?;
     let (node, agent) = client_env::api_node(host, cluster, &record).await?;
     let part = kubernetes_spec(&layout, &node)?;

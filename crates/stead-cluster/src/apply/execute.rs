@@ -85,7 +85,7 @@ pub(crate) async fn converge(
         }
         let observed = target.observe().await?;
         plan = plan::plan(desired, &observed);
-        if plan.initialises().is_some() && first.initialises().is_none() {
+        if plan.initialisers().any(|node| !first.is_in_new_cluster(node)) {
             let cluster = desired.network.cluster.clone();
             return Err(ClusterError::StateLost { cluster, reason });
         }

@@ -52,10 +52,11 @@ impl Target for LocalCluster {
         self.pki.save(layout)?;
         self.downloads.save(layout)?;
         state::private_dir(&layout.network())?;
+        let initialisers = Vec::from_iter(plan.initialisers());
         let started: BTreeSet<&NodeName> = plan.started().collect();
         for node in desired.nodes.iter().filter(|d| !started.contains(&d.machine.name)) {
             // Store changes that take effect at the next boot, such as a renewed certificate.
-            let spec = node.boot_spec(plan.initialises() == Some(&node.machine.name));
+            let spec = node.boot_spec(initialisers.contains(&&node.machine.name));
             state::write_json(&node.machine.spec_dir.join("node.json"), &spec)?;
         }
         if !started.is_empty() {

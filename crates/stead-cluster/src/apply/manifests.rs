@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_cluster_file::ClusterSpec;
+use stead_core::NodeName;
 use stead_files::input;
 
 /// Extensions of the files that are read from a manifest directory.
@@ -52,6 +53,14 @@ pub fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<String, Stri
         }
     }
     Ok(found)
+}
+
+/// The manifests of each Kubernetes cluster. The key is `None` unless the lab has `kubernetes.clusters`.
+pub(crate) type OfClusters = BTreeMap<Option<NodeName>, BTreeMap<String, String>>;
+
+/// Like [`read`], for each cluster of a lab.
+pub(crate) fn of_clusters(spec: &ClusterSpec, base_dir: &Path) -> Result<OfClusters, ClusterError> {
+    spec.split().iter().map(|cluster| Ok((cluster.selected().cloned(), read(cluster, base_dir)?))).collect()
 }
 
 /// Returns the manifests in a directory, sorted, or else `path` itself.

@@ -14,7 +14,10 @@ use crate::{
     plan::{Action, Deletion, health, observed::ObservedNode, state_disk},
 };
 use futures_util::future::join_all;
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use stead_core::{EngineFacts, EngineKind, NodeName};
 use stead_files::state;
 use stead_spec::{agent::NodeStatus, node::EngineRole};
@@ -37,6 +40,8 @@ pub(crate) struct MemberSteps {
     unchecked: Mutex<Vec<(NodeName, Removal)>>,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
+    /// See [`Plan::clusters`].
+    clusters: BTreeMap<NodeName, NodeName>,
     /// Held by the step that requests heartbeats. They reach all members.
     hastening: Mutex<()>,
 }
@@ -51,6 +56,7 @@ impl MemberSteps {
             before_removal: None,
             unchecked: Mutex::default(),
             deletes: Vec::new(),
+            clusters: BTreeMap::new(),
             hastening: Mutex::default(),
         }
     }
@@ -58,6 +64,7 @@ impl MemberSteps {
     /// Saves the record for a plan that is about to start.
     pub(crate) async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         self.deletes.clone_from(&plan.deletes);
+        self.clusters.clone_from(&plan.clusters);
         let removals = plan.steps.iter().filter_map(|step| match &step.action {
             Action::Evacuate { node, .. } => Some((node.clone(), Removal::Evacuate)),
             Action::Remove { node, .. } => Some((node.clone(), Removal::Force)),
@@ -65,10 +72,8 @@ impl MemberSteps {
         });
         *self.unchecked.get_mut() = removals.collect();
         let mut record = self.record.lock().await;
-        if plan.initialises().is_some() {
-            record.members.clear();
-            record.leaving.clear();
-        }
+        record.members.retain(|node| !plan.is_in_new_cluster(node));
+        record.leaving.retain(|node, _| !plan.is_in_new_cluster(node));
         let keeps_all_others = |stored: &Record| {
             let had = BTreeSet::from_iter(stored.spec.node_names());
             stored.engine == record.engine && record.spec.node_names().iter().all(|node| had.contains(node))
@@ -126,13 +131,14 @@ impl MemberSteps {
         Ok(())
     }
 
-    /// Fails if any removal of the plan would lose data. No member may have been able to answer when the plan was made, and
+    /// Fails if any removal from the cluster of `through` would lose data. No member may have been able to answer when the plan was made, and
     /// a refusal must come before the first removal.
     async fn check_removals(&self, through: Peer<'_>) -> Result<(), StepError> {
         let NodeSteps { cluster, desired, .. } = &self.nodes;
         let mut unchecked = self.unchecked.lock().await;
         let members = self.record.lock().await.members.clone();
-        for (node, how) in unchecked.iter().filter(|(node, _)| members.contains(node)) {
+        let is_peer = |node: &NodeName| self.clusters.get(node) == self.clusters.get(through.agent.node());
+        for (node, how) in unchecked.iter().filter(|(node, _)| members.contains(node) && is_peer(node)) {
             let seen = ObservedNode::from_files(&cluster.layout, node);
             let is_forced = *how == Removal::Force;
             match members::obstacle(node, &seen, through.agent, desired, is_forced).await {
@@ -152,7 +158,7 @@ impl MemberSteps {
             }
             self.check_kept(node, *how).await?;
         }
-        unchecked.clear();
+        unchecked.retain(|(node, _)| !is_peer(node));
         Ok(())
     }
 
@@ -316,29 +322,34 @@ impl MemberSteps {
             forwarding::wait(&clients, &statuses, self.nodes.desired.engine_of(first)).await;
         }
         members::await_steady(&peers).await?;
-        let spec = self.record.lock().await.spec.clone();
-        let members = self.kubernetes_members().await?;
-        let (applied, ()) =
-            tokio::join!(kubernetes::finish(&members, &spec, &self.nodes.events), self.trust_operator());
+        let cluster = nodes.first().and_then(|first| self.clusters.get(first));
+        let spec = self.record.lock().await.select(cluster)?.spec;
+        let mut members = self.kubernetes_members().await?;
+        members.retain(|member| member.spec.cluster.as_ref() == cluster);
+        let (applied, ()) = tokio::join!(
+            kubernetes::finish(&members, &spec, &self.nodes.events),
+            self.trust_operator(cluster)
+        );
         self.applied.lock().await.extend(applied?);
         Ok(())
     }
 
     /// Makes the engine trust the operator now, so that commands that only read never have to write to it.
-    async fn trust_operator(&self) {
+    async fn trust_operator(&self, selected: Option<&NodeName>) {
         let NodeSteps { cluster, desired, operator, .. } = &self.nodes;
-        if let Some((first, operator)) = desired.nodes.first().zip(operator.as_ref())
+        let first = desired.nodes.iter().find(|want| want.spec.kubernetes_cluster() == selected);
+        if let Some((first, operator)) = first.zip(operator.as_ref())
             && let Ok(agent) = self.nodes.agent(&first.machine.name).await
         {
             // After a failure, the first command that needs access asks again.
-            let request = client_env::access_request(&cluster.layout, operator, first.agent);
+            let request = client_env::access_request(&cluster.layout, selected, operator, first.agent);
             let _ = agent.within(TRUST_TIMEOUT, agent.access(&request)).await;
         }
     }
 
     /// Has a control plane apply the add-ons, labels and manifests once, without waiting for pods.
     pub(crate) async fn reconcile(&self) -> Result<(), ClusterError> {
-        self.trust_operator().await;
+        self.trust_operator(None).await;
         kubernetes::reconcile_once(&self.kubernetes_members().await?, &self.nodes.events).await
     }
 
@@ -388,8 +399,9 @@ impl MemberSteps {
             | Action::Readmit { node, .. }
             | Action::Join { node, .. } => self.bring_up(node, action).await?,
             Action::Backup { node } => {
+                let agent = self.nodes.agent(node).await?;
                 let file =
-                    backup_file::save_automatic(&self.nodes.cluster.layout, &self.nodes.agent(node).await?)
+                    backup_file::save_automatic(&self.nodes.cluster.layout, self.clusters.get(node), &agent)
                         .await?;
                 self.nodes.events.node(node, "engine", format!("saved a backup to {}", file.display()));
             }

@@ -215,7 +215,8 @@ async fn obstacle(
             observed.nodes.get(*name).filter(|member| member.engine().is_some_and(health::is_online));
         member.and_then(|member| member.spec.as_ref()).is_some_and(|spec| !plan::is_worker(spec))
     };
-    let through = observed.members.iter().filter(can_answer).min_by_key(|name| *name == node);
+    let is_peer = |name: &&NodeName| plan.clusters.get(*name) == plan.clusters.get(node);
+    let through = observed.members.iter().filter(is_peer).filter(can_answer).min_by_key(|name| *name == node);
     let is_evacuated = |action: &Action| matches!(action, Action::Evacuate { node: own, .. } if own == node);
     let force = !plan.steps.iter().any(|step| is_evacuated(&step.action));
     if let Some(agent) = through.and_then(|name| agents.get(name))
@@ -225,10 +226,9 @@ async fn obstacle(
         return answer;
     }
     // A new cluster has no removal step. New members join before that step, and its refusal could not undo that.
-    let is_new_member =
-        |action: &Action| matches!(action, Action::Join { node, .. } if !observed.members.contains(node));
+    let is_new_member = |action: &Action| matches!(action, Action::Join { node, .. } if !observed.members.contains(node) && is_peer(&node));
     let is_too_late = through.is_none() && plan.steps.iter().any(|step| is_new_member(&step.action));
-    ((plan.initialises().is_some() || is_too_late) && !seen.disk_files.is_empty()).then(|| {
+    ((plan.is_in_new_cluster(node) || is_too_late) && !seen.disk_files.is_empty()).then(|| {
         format!("cannot remove {node}: it has disks, and no member is online to list the data on them")
     })
 }

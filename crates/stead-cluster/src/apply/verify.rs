@@ -20,8 +20,9 @@ pub(crate) async fn verified(
     desired: &Desired,
     observed: &Observed,
 ) -> Result<Plan, ClusterError> {
-    let is_rolling = plan.initialises().is_none() && desired.power.is_none();
-    if let Some(reason) = supported_changes::unsupported_change(desired, observed).filter(|_| is_rolling) {
+    if desired.power.is_none()
+        && let Some(reason) = unsupported_change(&plan, desired, observed)
+    {
         return Err(RequestError::UnsupportedChange { cluster: plan.cluster, reason }.into());
     }
     let refusal = |node: &NodeName| {
@@ -50,6 +51,14 @@ pub(crate) async fn verified(
     check::members::check(&plan, &machines, &placement.remote_members)
         .map_err(|flaw| invalid(&plan, flaw))?;
     Ok(plan)
+}
+
+/// A cluster that the plan initialises can have any settings.
+fn unsupported_change(plan: &Plan, desired: &Desired, observed: &Observed) -> Option<String> {
+    let mut staying = observed.clone();
+    staying.members.retain(|node| !plan.is_in_new_cluster(node));
+    supported_changes::changed_cluster(desired, observed)
+        .or_else(|| supported_changes::unsupported_change(desired, &staying))
 }
 
 fn invalid(plan: &Plan, flaw: Flaw) -> ClusterError {

@@ -177,9 +177,14 @@ impl<'a> Internal<'a> {
             |network: &Network| network.ipv4.map(IpNet::V4).into_iter().chain(network.ipv6.map(IpNet::V6));
         let mut ranges: Vec<IpNet> = spec.networks.iter().flat_map(prefixes).collect();
         let mut domains = Vec::new();
-        if let Some(first) = kubernetes.then(|| spec.kubernetes_nodes().ok()?.into_iter().next()).flatten() {
-            domains.extend([".svc".to_owned(), format!(".{}", first.domain())]);
-            ranges.extend(first.pod_cidrs.into_iter().chain(first.service_cidrs));
+        let members = kubernetes.then(|| spec.kubernetes_nodes().ok()).flatten().unwrap_or_default();
+        for member in members.into_iter().filter(|member| member.control_plane) {
+            for domain in [".svc".to_owned(), format!(".{}", member.domain())] {
+                if !domains.contains(&domain) {
+                    domains.push(domain);
+                }
+            }
+            ranges.extend(member.pod_cidrs.into_iter().chain(member.service_cidrs));
         }
         Self { cluster: spec, ranges: IpNet::aggregate(&ranges), domains }
     }

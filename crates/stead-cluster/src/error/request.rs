@@ -58,10 +58,19 @@ pub enum RequestError {
     )]
     Orphans(ClusterName),
     #[error(
-        "the restore of cluster {cluster} was interrupted and its nodes may be inconsistent; finish it with \
-         `stead kubernetes restore {cluster} {}`", .backup.display()
+        "the restore of cluster {cluster} was interrupted and its nodes may be inconsistent; finish it with `{command}`"
     )]
-    RestoreInterrupted { cluster: ClusterName, backup: PathBuf },
+    RestoreInterrupted { cluster: ClusterName, command: String },
+    #[error("{cluster} has several Kubernetes clusters; choose one with {}", select_options(.known))]
+    NoSelection { cluster: ClusterName, known: Vec<NodeName> },
+    #[error(
+        "{cluster} has no Kubernetes cluster {name}; {}",
+        match .known.is_empty() {
+            true => "its file does not set `kubernetes.clusters`".to_owned(),
+            false => format!("choose one with {}", select_options(.known)),
+        }
+    )]
+    UnknownSelection { cluster: ClusterName, name: NodeName, known: Vec<NodeName> },
     #[error("the cluster file of {cluster} has no node count for role {role}")]
     UnknownRole { cluster: ClusterName, role: NodeName },
     #[error(
@@ -206,6 +215,10 @@ pub enum SnapshotProblem {
     Damaged(PathBuf),
     #[error("is damaged: pki/ca.pem and pki/ca.key are not a valid CA; no cluster was changed")]
     DamagedCa,
+    #[error(
+        "cannot reset {cluster} alone, because {reason}; without --select, the command resets the whole lab"
+    )]
+    CannotSelect { cluster: NodeName, reason: &'static str },
     #[error("cannot be used with --rotate-keys, because {0}")]
     CannotRotate(&'static str),
     #[error(
@@ -213,6 +226,10 @@ pub enum SnapshotProblem {
          keys, run `stead snapshot restore {cluster} {snapshot} --rotate-keys`"
     )]
     NotRotated { cluster: ClusterName, snapshot: SnapshotName },
+}
+
+fn select_options(names: &[NodeName]) -> String {
+    Vec::from_iter(names.iter().map(|name| format!("`--select {name}`"))).join(" or ")
 }
 
 /// Why the memory of a cluster cannot be saved.

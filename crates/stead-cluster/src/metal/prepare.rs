@@ -72,6 +72,8 @@ pub(super) async fn prepare(
         members: old.as_ref().map(|old| old.members.clone()).unwrap_or_default(),
         leaving: old.as_ref().map(|old| old.leaving.clone()).unwrap_or_default(),
         restoring: old.as_ref().and_then(|old| old.restoring.clone()),
+        resetting: None,
+        restoring_cluster: None,
         stopped: false,
         default_disks: old.as_ref().is_none_or(|old| old.default_disks),
         // Stead never deletes the disks of a bare-metal node.
@@ -101,7 +103,7 @@ pub(super) async fn prepare(
         images: &BTreeMap::new(),
         blobs: PathBuf::new(),
         overlays: &overlays,
-        manifests: &manifests::read(&record.spec, &record.base_dir)?,
+        manifests: &manifests::of_clusters(&record.spec, &record.base_dir)?,
         identities: &pki.nodes,
         host: &Default::default(),
         auto: BARE_METAL,
@@ -202,7 +204,7 @@ pub(super) fn desired(
 ) -> Desired {
     let specs = configs.iter().map(|config| config.with_role(false).spec);
     let mut desired = desired_of_specs(layout, record.engine, specs);
-    desired.set_version(version);
+    desired.set_version(None, version);
     desired
 }
 

@@ -52,6 +52,8 @@ fn rack(
         members: members.iter().map(|member| name(member)).collect(),
         leaving: Default::default(),
         restoring: None,
+        resetting: None,
+        restoring_cluster: None,
         stopped: false,
         machine_resources: false,
         default_disks: false,

@@ -72,6 +72,9 @@ pub struct Desired {
 /// The nodes that form one cluster of Incus, LXD or Kubernetes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EngineGroup {
+    /// The key in `kubernetes.clusters`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<NodeName>,
     pub engine: EngineKind,
     /// The engine version, if it is known. For Kubernetes, it is the version of the API server.
     pub version: Option<String>,
@@ -81,12 +84,20 @@ pub struct EngineGroup {
 }
 
 impl EngineGroup {
-    /// Returns the group of the nodes whose specs have an engine, or no group if `engine` is none.
+    /// Returns the groups of the nodes whose specs have an engine. There is at least one, unless `engine` is none.
     pub(crate) fn of_nodes(engine: EngineKind, nodes: &[DesiredNode]) -> Vec<Self> {
-        let members =
-            nodes.iter().filter(|node| node.spec.engine.is_some()).map(|node| node.machine.name.clone());
-        let group = Self { engine, version: None, networks: Vec::new(), members: members.collect() };
-        if engine.is_none() { Vec::new() } else { vec![group] }
+        let mut members: BTreeMap<Option<NodeName>, BTreeSet<NodeName>> = BTreeMap::new();
+        for node in nodes.iter().filter(|node| node.spec.engine.is_some()) {
+            members
+                .entry(node.spec.kubernetes_cluster().cloned())
+                .or_default()
+                .insert(node.machine.name.clone());
+        }
+        if members.is_empty() {
+            members.insert(None, BTreeSet::new());
+        }
+        let group = |(name, members)| Self { name, engine, version: None, networks: Vec::new(), members };
+        members.into_iter().filter(|_| !engine.is_none()).map(group).collect()
     }
 }
 
@@ -101,9 +112,9 @@ impl Desired {
         self.groups.first()?.version.as_ref()
     }
 
-    /// Sets the engine version of the first group.
-    pub(crate) fn set_version(&mut self, version: Option<String>) {
-        if let Some(group) = self.groups.first_mut() {
+    /// Sets the engine version of the group with this name.
+    pub(crate) fn set_version(&mut self, name: Option<&NodeName>, version: Option<String>) {
+        if let Some(group) = self.groups.iter_mut().find(|group| group.name.as_ref() == name) {
             group.version = version;
         }
     }
@@ -172,8 +183,8 @@ pub struct Inputs<'a> {
     pub blobs: PathBuf,
     /// Each node's boot overlay layers, in order.
     pub overlays: &'a BTreeMap<NodeName, Vec<Digest>>,
-    /// Kubernetes manifests, by name.
-    pub manifests: &'a BTreeMap<String, String>,
+    /// The manifests of each Kubernetes cluster, by name.
+    pub manifests: &'a BTreeMap<Option<NodeName>, BTreeMap<String, String>>,
     /// Each node's certificates.
     pub identities: &'a BTreeMap<NodeName, Identity>,
     pub host: &'a HostFacts,
@@ -248,6 +259,13 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         let dir = inputs.layout.node(&node.name);
         let forks = backend::forks(backend, node.fork)
             .map_err(|reason| node_error(&node.name, NodeProblem::Fork(reason)))?;
+        let model = spec.machine_of(node).nic_model.unwrap_or_default();
+        if !model.is_virtio()
+            && let Some(reason) = nic_model_obstacle(backend, forks, image)
+        {
+            let reason = format!("{} cannot have this model, because {reason}", node.name);
+            return Err(RequestError::Key { key: "machine.nic_model".to_owned(), reason }.into());
+        }
         let part = if node.is_member { member_parts.next() } else { None };
         let Some(identity) = inputs.identities.get(&node.name) else {
             return Err(ClusterError::NoCertificate(node.name.clone()));
@@ -289,6 +307,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
                     bridge: n.network.clone(),
                     mac: n.mac,
                     mtu: n.mtu,
+                    model,
                 })
                 .collect(),
             netns: format!("stead-{}", spec.name),
@@ -425,9 +444,26 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
             .for_each(|part| part.node_resources = stead_spec::kubernetes::NodeResources::Machine);
     }
     for part in parts.iter_mut().filter(|part| part.control_plane) {
-        part.manifests.clone_from(inputs.manifests);
+        part.manifests = inputs.manifests.get(&part.cluster).cloned().unwrap_or_default();
     }
     Ok(parts)
+}
+
+/// Returns why a node can have only virtio NICs.
+fn nic_model_obstacle(backend: Backend, forks: bool, image: &Manifest) -> Option<String> {
+    let release = image.boot.as_ref().and_then(|boot| boot.kernel_release.as_deref()).unwrap_or_default();
+    if !backend.supports_nic_models() {
+        Some(format!("the {backend} backend has no other; use `backend: qemu`"))
+    } else if forks {
+        Some("a boot snapshot needs virtio; set `fork: false`".to_owned())
+    } else if release.contains("-cloud-") {
+        Some(format!(
+            "the kernel of image {} has no driver for it; use an image with `linux-image-$ARCH`, such as metal",
+            image.name
+        ))
+    } else {
+        None
+    }
 }
 
 /// Fails if the cluster file has SSH keys and the image has no SSH server.
@@ -604,8 +640,11 @@ fn node_spec(
 
 fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[KubernetesSpec]) -> HostNetworkSpec {
     let spec = &inputs.record.spec;
-    let load_balancers = parts.first().map_or(&[][..], |part| &part.load_balancer_cidrs);
-    let api_address = parts.first().and_then(|part| part.api_address).map(IpNet::from);
+    let clusters = BTreeMap::from_iter(parts.iter().map(|part| (&part.cluster, part)));
+    let load_balancers =
+        Vec::from_iter(clusters.values().flat_map(|part| &part.load_balancer_cidrs).copied());
+    let api_addresses =
+        Vec::from_iter(clusters.values().filter_map(|part| part.api_address).map(IpNet::from));
     let bridges = spec
         .networks
         .iter()
@@ -629,8 +668,8 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
                 .collect(),
             reserved: load_balancers
                 .iter()
+                .chain(&api_addresses)
                 .copied()
-                .chain(api_address)
                 .filter(|range| n.addresses(0).iter().any(|prefix| prefix.contains(range)))
                 .collect(),
         })
@@ -655,9 +694,9 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
         dns_name: None,
         dir: inputs.layout.network(),
         bridges,
-        host_routes: if spec.has_host_routes() { load_balancers.to_vec() } else { Vec::new() },
-        publish: engine_publish(inputs, nodes, parts)
-            .into_iter()
+        host_routes: if spec.has_host_routes() { load_balancers } else { Vec::new() },
+        publish: (inputs.record.split().iter())
+            .filter_map(|record| engine_publish(inputs.layout, record, nodes))
             .chain(spec.publish.iter().filter_map(target))
             .chain(registry)
             .collect(),
@@ -665,27 +704,20 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
     }
 }
 
-/// Publishes the engine's API on a free loopback port for the standard client. This is always the network's first
-/// published port.
+/// Publishes the API of one cluster of the engine on a free loopback port for the standard client. These ports come before
+/// the network's other published ports.
 ///
-/// Connections go to the first node and fail over to any other member. On Kubernetes, they fail over only to control
-/// planes, and also leave one that has lost its quorum.
-fn engine_publish(
-    inputs: &Inputs<'_>,
-    nodes: &[ResolvedNode],
-    parts: &[KubernetesSpec],
-) -> Option<PublishTarget> {
-    let port = inputs.record.engine.facts()?.port;
-    let first = nodes.first()?;
+/// Connections go to the first member and fail over to any other. On Kubernetes, they fail over only to control planes, and
+/// also leave one that has lost its quorum.
+fn engine_publish(layout: &Layout, record: &Record, nodes: &[ResolvedNode]) -> Option<PublishTarget> {
+    let port = record.engine.facts()?.port;
+    let names = record.api_nodes();
+    let serving = BTreeSet::from_iter(&names);
+    let mut others = nodes.iter().filter(|node| serving.contains(&node.name));
+    let first = others.next()?;
     let serves = |node: &ResolvedNode| SocketAddr::new(first_address(node), port);
-    let is_served = |at: usize| parts.get(at).is_none_or(|part| part.control_plane);
-    let members = nodes.iter().filter(|node| node.is_member);
-    let others: Vec<&ResolvedNode> =
-        members.enumerate().skip(1).filter(|(at, _)| is_served(*at)).map(|(_, node)| node).collect();
-    let probe = (!parts.is_empty() && !others.is_empty()).then(|| ApiProbe {
-        identity: inputs.layout.operator(),
-        nodes: [first].into_iter().chain(others.iter().copied()).map(|node| node.name.clone()).collect(),
-    });
+    let probe = (record.engine.has_control_planes() && names.len() > 1)
+        .then(|| ApiProbe { identity: layout.operator(), nodes: names.clone() });
     Some(PublishTarget {
         publish: Publish {
             listen: SocketAddr::new(IpAddr::from([127, 0, 0, 1]), 0),
@@ -694,7 +726,7 @@ fn engine_publish(
             udp: false,
         },
         target: serves(first),
-        others: others.into_iter().map(serves).collect(),
+        others: others.map(serves).collect(),
         identity: None,
         probe,
     })

@@ -59,7 +59,6 @@ pub(crate) fn unnamed(
     };
     let rejoined = nodes_with(|action| matches!(action, Action::Join { rejoin: true, .. }));
     let stopped = nodes_with(|action| matches!(action, Action::Stop { .. }));
-    let is_new_cluster = plan.initialises().is_some();
     let mut found = Vec::new();
     for (node, seen) in observed.nodes.iter().filter(|(node, _)| !consent.erase.contains(*node)) {
         let deletions = Vec::from_iter(plan.deletes.iter().filter(|lost| lost.node == *node).cloned());
@@ -71,7 +70,7 @@ pub(crate) fn unnamed(
         let loses_data = !deletions.is_empty() || !state_disk::has_pools(plan.engine);
         let loses_engine = plan.engine.is_none() && stopped.contains(node) && !seen.has_data_disk();
         let is_unlisted = consent.origin != Origin::Scale && unlisted.contains(node);
-        let cause = if has_state && is_new_cluster {
+        let cause = if has_state && plan.is_in_new_cluster(node) {
             Cause::NewCluster
         } else if has_state && (loses_engine || loses_data && rejoined.contains(node)) {
             Cause::Restart

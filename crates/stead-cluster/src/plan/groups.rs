@@ -3,6 +3,7 @@
 //! Each part is planned and checked separately. The nodes outside the groups are treated like a cluster without an engine.
 
 use crate::plan::{desired::Desired, observed::Observed};
+use std::collections::BTreeMap;
 use stead_core::NodeName;
 
 /// The desired and observed state of one engine group, or of the nodes outside all groups.
@@ -39,7 +40,7 @@ fn part(desired: &Desired, observed: &Observed, group: Option<usize>) -> Part {
     part.desired.nodes.retain(|want| belongs(&want.machine.name));
     part.observed.nodes.retain(|node, _| belongs(node));
     part.observed.members.retain(belongs);
-    part.observed.leaving.retain(|node, _| group == Some(desired.group_index(node)));
+    part.observed.leaving.retain(|node, _| group == Some(index_of(desired, observed, node)));
     part
 }
 
@@ -49,14 +50,32 @@ fn group_of(desired: &Desired, observed: &Observed, node: &NodeName) -> Option<u
     // A node that was removed from the cluster file is classified by its last spec. Without one, it counts as a member.
     let spec = wanted.or_else(|| observed.nodes.get(node)?.spec.as_ref());
     let is_member = observed.members.contains(node) || spec.is_none_or(|spec| spec.engine.is_some());
-    is_member.then(|| desired.group_index(node))
+    is_member.then(|| index_of(desired, observed, node))
+}
+
+/// A node that has left the cluster file stays in the group that its last spec names.
+fn index_of(desired: &Desired, observed: &Observed, node: &NodeName) -> usize {
+    let listed = desired.groups.iter().position(|group| group.members.contains(node));
+    let last = || desired.groups.iter().position(|group| group.name.as_ref() == observed.cluster_of(node));
+    listed.or_else(last).unwrap_or(0)
+}
+
+/// Returns the Kubernetes cluster of each node that has one. The result is empty unless the lab has `kubernetes.clusters`.
+pub(crate) fn clusters(desired: &Desired, observed: &Observed) -> BTreeMap<NodeName, NodeName> {
+    let last =
+        observed.nodes.keys().filter_map(|node| Some((node.clone(), observed.cluster_of(node)?.clone())));
+    let wanted = desired.nodes.iter();
+    last.chain(
+        wanted.filter_map(|want| Some((want.machine.name.clone(), want.spec.kubernetes_cluster()?.clone()))),
+    )
+    .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use crate::{
-        fixtures::{as_applied, desired_state},
-        plan::{Action, check::check, observed::Observed, plan},
+        fixtures::{DATA, as_applied, desired_state, name},
+        plan::{Action, check::check, erasure, observed::Observed, plan, supported_changes::changed_cluster},
     };
     use stead_core::EngineKind;
     use stead_spec::agent::EngineState;
@@ -110,6 +129,55 @@ mod tests {
             }
         }
         assert!(check(&crossed, &desired, &Observed::default()).is_err(), "node4 joins the other group");
+    }
+
+    fn two_sites(nodes: &str, clusters: &str) -> crate::plan::desired::Desired {
+        let yaml = format!("nodes: {{{nodes}}}\n{DATA}\nkubernetes: {{clusters: {{{clusters}}}}}");
+        desired_state(&yaml, 1, EngineKind::Kubernetes)
+    }
+
+    #[test]
+    fn a_new_cluster_leaves_the_others_alone() {
+        let west = "west: {pod_cidrs: [10.9.0.0/16, 'fd09::/56'], service_cidrs: [10.8.0.0/16, 'fd08::/112'], \
+                    load_balancer_cidrs: []}";
+        let desired = two_sites("west: 2, east: 2", &format!("east: {{}}, {west}"));
+        let mut observed = as_applied(&desired, EngineState::Online, &["west1", "west2"]);
+        observed.nodes.retain(|node, _| node.as_str().starts_with("west"));
+        let plan = plan(&desired, &observed);
+        check(&plan, &desired, &observed).unwrap();
+        assert_eq!(Vec::from_iter(plan.started().map(|node| node.as_str())), ["east1", "east2"]);
+        assert!(plan.is_in_new_cluster(&name("east2")) && !plan.is_in_new_cluster(&name("west2")));
+        assert_eq!(erasure::unnamed(&plan, &observed, &Default::default(), &Default::default()), []);
+    }
+
+    #[test]
+    fn a_surplus_node_leaves_through_its_own_cluster() {
+        let both = two_sites("east: 2, west: 2", "east: {}, west: {}");
+        let observed = as_applied(&both, EngineState::Online, &["east1", "east2", "west1", "west2"]);
+        let desired = two_sites("east: 2, west: 1", "east: {}, west: {}");
+        let plan = plan(&desired, &observed);
+        check(&plan, &desired, &observed).unwrap();
+        let removals = plan.steps.iter().filter_map(|step| match &step.action {
+            Action::Evacuate { node, through, .. } => Some(format!("{node} through {through}")),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(removals), ["west2 through west1"], "{plan}");
+    }
+
+    #[test]
+    fn a_member_never_changes_its_cluster() {
+        let both = two_sites("east: 1, west: 1", "east: {}, west: {}");
+        let observed = as_applied(&both, EngineState::Online, &["east1", "west1"]);
+        assert_eq!(changed_cluster(&both, &observed), None);
+        for (nodes, clusters, expected) in [
+            ("east: 1", "east: {}", "its cluster west cannot be removed"),
+            ("east: 1, west: 1", "east: {roles: [west]}, west: {roles: [east]}", "east1 cannot move"),
+        ] {
+            let reason = changed_cluster(&two_sites(nodes, clusters), &observed).unwrap();
+            assert!(reason.contains(expected), "{reason}");
+        }
+        let one = desired_state(&format!("nodes: {{east: 1, west: 1}}\n{DATA}"), 1, EngineKind::Kubernetes);
+        assert!(changed_cluster(&one, &observed).is_some());
     }
 
     #[test]

@@ -66,6 +66,9 @@ pub struct Plan {
     /// that hosts it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<NodeName, String>,
+    /// The Kubernetes cluster of each member, in a lab with several.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub clusters: BTreeMap<NodeName, NodeName>,
     /// The outcome for the network and for each node.
     #[serde(flatten)]
     pub summary: Summary,
@@ -85,6 +88,7 @@ impl Plan {
             starts_faults: false,
             ends_faults: Vec::new(),
             members: BTreeMap::new(),
+            clusters: BTreeMap::new(),
             summary: Summary::default(),
         }
     }
@@ -109,10 +113,18 @@ impl Plan {
     }
     /// Returns the node that initialises a new engine cluster, if the plan creates one.
     pub fn initialises(&self) -> Option<&NodeName> {
-        self.steps.iter().find_map(|s| match &s.action {
+        self.initialisers().next()
+    }
+    /// Like [`Self::initialises`], for a lab that may have several clusters.
+    pub(crate) fn initialisers(&self) -> impl Iterator<Item = &NodeName> {
+        self.steps.iter().filter_map(|s| match &s.action {
             Action::Initialise { node } => Some(node),
             _ => None,
         })
+    }
+    /// Returns whether the plan initialises the engine cluster that this node belongs to.
+    pub(crate) fn is_in_new_cluster(&self, node: &NodeName) -> bool {
+        self.initialisers().any(|first| self.clusters.get(first) == self.clusters.get(node))
     }
     /// Returns the running nodes that a plan of `up` stops and starts again.
     pub(crate) fn restarted(&self) -> impl Iterator<Item = &NodeName> {

@@ -84,6 +84,13 @@ pub struct Hardware {
     pub outdated: Vec<String>,
 }
 
+impl Observed {
+    /// Returns the Kubernetes cluster that a node last had, in a lab with several.
+    pub(crate) fn cluster_of(&self, node: &NodeName) -> Option<&NodeName> {
+        self.nodes.get(node)?.spec.as_ref()?.kubernetes_cluster()
+    }
+}
+
 impl ObservedNode {
     /// Returns whether the node was last started with a data disk. A cluster loaded from an archive has no
     /// `machine.json`. In that case, a node whose only disk is its storage pool is assumed to have no data disk.

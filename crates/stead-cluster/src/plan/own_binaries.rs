@@ -1,4 +1,4 @@
-//! The user's own Kubernetes binaries (`kubernetes.from`), which running nodes take without a restart.
+//! The user's own Kubernetes binaries (`kubernetes.from`) and CNI plugins, which running nodes take without a restart.
 //!
 //! Such a node boots the binaries as its last layer, and its spec has a boot command that lists them. If only their
 //! digests change, the machine keeps its old layer, and the plan replaces the binaries one by one. Any other change to
@@ -50,6 +50,8 @@ pub(crate) fn add_to_spec(spec: &mut NodeSpec, layer: &BinaryLayer) {
         let release = if is_static_pod { binary.digest.short().to_owned() } else { binary.version.number() };
         Some(format!("{name}:{release}:{}", binary.digest.hex()))
     });
+    let words =
+        words.chain(layer.plugins.iter().map(|(name, digest)| format!("{name}:any:{}", digest.hex())));
     let command = [SCRIPT_PATH.to_owned(), "boot".to_owned()].into_iter().chain(words).collect();
     let step = Onboot { name: BOOT_STEP.to_owned(), command, environment: BTreeMap::new(), timeout_s: None };
     spec.system.onboot.push(step);

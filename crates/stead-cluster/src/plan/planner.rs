@@ -40,6 +40,7 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
 
 fn plan_up(desired: &Desired, observed: &Observed) -> Plan {
     let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine(), Vec::new());
+    plan.clusters = groups::clusters(desired, observed);
     for part in groups::split(desired, observed) {
         plan.append(plan_part(&part.desired, &part.observed));
     }

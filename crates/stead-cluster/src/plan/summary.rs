@@ -80,8 +80,7 @@ pub struct Removal {
 }
 
 pub(super) fn summarise(plan: &Plan, desired: &Desired, observed: &Observed) -> Summary {
-    let first = plan.initialises();
-    let is_member = |node: &NodeName| first.is_none() && observed.members.contains(node);
+    let is_member = |node: &NodeName| observed.members.contains(node) && !plan.is_in_new_cluster(node);
     let is_up = |node: &NodeName| observed.nodes.get(node).is_some_and(|seen| seen.is_up());
     let mut summary = Summary::default();
     let mut actions = BTreeMap::new();
@@ -105,12 +104,13 @@ pub(super) fn summarise(plan: &Plan, desired: &Desired, observed: &Observed) -> 
             _ => {}
         }
     }
+    let initialisers = Vec::from_iter(plan.initialisers());
     for want in &desired.nodes {
         let name = &want.machine.name;
         let engine = match is_member(name) {
             _ if want.spec.engine.is_none() => EngineStep::None,
-            _ if first == Some(name) => EngineStep::Initialise,
-            _ if first.is_none() && observed.leaving.contains_key(name) => EngineStep::Readmit,
+            _ if initialisers.contains(&name) => EngineStep::Initialise,
+            _ if observed.leaving.contains_key(name) && !plan.is_in_new_cluster(name) => EngineStep::Readmit,
             true => EngineStep::Member,
             false => EngineStep::Join,
         };

@@ -27,6 +27,29 @@ pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Opti
     groups.find_map(|group| change_in_group(&group.desired, &group.observed))
 }
 
+/// Returns why a member cannot be in another Kubernetes cluster of the lab than before.
+pub(crate) fn changed_cluster(desired: &Desired, observed: &Observed) -> Option<String> {
+    let describe = |name: Option<&NodeName>| {
+        name.map_or("the lab's only cluster".to_owned(), |name| format!("cluster {name}"))
+    };
+    let has_spec = |node: &&NodeName| observed.nodes.get(*node).is_some_and(|seen| seen.spec.is_some());
+    observed.members.iter().filter(has_spec).filter(|_| desired.engine().has_control_planes()).find_map(|node| {
+        let was = observed.cluster_of(node);
+        match desired.groups.iter().find(|group| group.members.contains(node)) {
+            Some(group) if group.name.as_ref() != was => Some(format!(
+                "{node} cannot move from {} to {}; delete the lab, and create it again",
+                describe(was),
+                describe(group.name.as_ref())
+            )),
+            None if desired.groups.iter().all(|group| group.name.as_ref() != was) => Some(format!(
+                "{node} is a member, and its {} cannot be removed or renamed; delete the lab, and create it again",
+                describe(was).trim_start_matches("the ")
+            )),
+            _ => None,
+        }
+    })
+}
+
 fn change_in_group(desired: &Desired, observed: &Observed) -> Option<String> {
     if !desired.engine().has_control_planes() {
         return schema_change(desired, observed);
@@ -163,7 +186,7 @@ mod tests {
     }
 
     fn with_version(mut desired: Desired, version: &str) -> Desired {
-        desired.set_version(Some(version.to_owned()));
+        desired.set_version(None, Some(version.to_owned()));
         desired
     }
 

@@ -11,6 +11,7 @@
 //!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw, previous-logs/
 //!   client/         configuration for the engine's standard client
 //!   backup.tar      the backup saved before a rolling restart of the control planes; earlier ones are backup-<n>.tar
+//!   <cluster>.backup.tar            the same for each of several Kubernetes clusters
 //!   [etcd-]before-restore-<n>.tar   the database that a restore replaced
 //!   loaded-images/  the archives of `stead image load`
 //!   snapshot.json   the snapshot that the cluster was created from
@@ -96,6 +97,10 @@ impl Layout {
     }
     pub fn faults(&self) -> PathBuf {
         self.dir().join("faults.json")
+    }
+    /// Returns the directory of the standard client for one cluster of the engine.
+    pub fn client_of(&self, selected: Option<&NodeName>) -> PathBuf {
+        selected.map_or_else(|| self.client(), |name| self.client().join(name.as_str()))
     }
     pub fn pki(&self) -> PathBuf {
         self.dir().join("pki")

@@ -1,5 +1,6 @@
 //! The cluster record: the desired configuration, and the progress that commands must remember across runs.
 
+mod clusters;
 mod default_disks;
 
 use crate::{ClusterError, Layout, error::RequestError};
@@ -12,6 +13,7 @@ use stead_cluster_file::{ClusterSpec, Kubernetes, Nodes};
 use stead_core::{
     Digest, EngineKind, NodeName,
     format::{Format, Stored},
+    names::SnapshotName,
 };
 use stead_files::state;
 
@@ -54,6 +56,12 @@ pub struct Record {
     /// others still have the old state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<PathBuf>,
+    /// The snapshot of an interrupted reset of one Kubernetes cluster. While this is set, only some nodes may have its disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resetting: Option<SnapshotName>,
+    /// The Kubernetes cluster that `restoring` or `resetting` concerns, in a lab with several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring_cluster: Option<NodeName>,
     /// Whether the cluster was stopped deliberately. `up --all` skips such clusters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
@@ -90,12 +98,12 @@ impl Record {
     }
     /// Returns the nodes that serve the engine's API. That excludes routers, testers and Kubernetes workers.
     pub fn api_nodes(&self) -> Vec<NodeName> {
-        let members = self.spec.resolve().into_iter().filter(|node| node.is_member);
-        let mut nodes = Vec::from_iter(members.map(|node| node.name));
-        if self.engine.has_control_planes() {
-            nodes.truncate(self.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes) as usize);
-        }
-        nodes
+        let of_cluster = |spec: ClusterSpec| {
+            let control_planes = spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes) as usize;
+            let count = if self.engine.has_control_planes() { control_planes } else { usize::MAX };
+            spec.resolve().into_iter().filter(|node| node.is_member).map(|node| node.name).take(count)
+        };
+        self.spec.split().into_iter().flat_map(of_cluster).collect()
     }
     /// Returns members that were removed from the spec but still have a directory.
     pub fn remaining(&self, layout: &Layout) -> Vec<NodeName> {
@@ -126,6 +134,10 @@ impl Record {
         if let Some(old) = &stored.spec.kubernetes {
             let new = kept.spec.kubernetes.get_or_insert_default();
             new.control_planes = old.control_planes;
+            for (name, own) in &mut new.clusters {
+                own.control_planes =
+                    old.clusters.get(name).map_or(own.control_planes, |was| was.control_planes);
+            }
             let staying = self.spec.node_names();
             new.nodes.extend(old.nodes.clone().into_iter().filter(|(node, _)| !staying.contains(node)));
         }
@@ -146,10 +158,17 @@ impl Record {
     }
     /// Fails if a restore was interrupted.
     pub fn check_not_restoring(&self) -> Result<(), ClusterError> {
-        let Some(file) = &self.restoring else { return Ok(()) };
-        Err(RequestError::RestoreInterrupted { cluster: self.spec.name.clone(), backup: file.clone() }.into())
+        let cluster = self.spec.name.clone();
+        let mut command = match (&self.restoring, &self.resetting) {
+            (Some(file), _) => format!("stead kubernetes restore {cluster} {}", file.display()),
+            (None, Some(snapshot)) => format!("stead snapshot restore {cluster} {snapshot}"),
+            (None, None) => return Ok(()),
+        };
+        command.extend(self.restoring_cluster.as_ref().map(|name| format!(" --select {name}")));
+        Err(RequestError::RestoreInterrupted { cluster, command }.into())
     }
     pub fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
+        assert!(self.spec.selected().is_none(), "the record of one cluster must not replace that of its lab");
         state::private_dir(&layout.dir())?;
         state::write_json(&layout.record(), self)?;
         Ok(())

@@ -55,11 +55,14 @@ impl Subject {
         if !cluster.site.controls(Capability::Network) {
             return Err(RequestError::MetalLinks(name.clone()).into());
         }
+        record.select(host.selected.as_ref())?;
         Ok(Self { topology: store::topology(&record.spec)?, cluster, record })
     }
 
     fn targets(&self) -> Targets<'_> {
-        timeline::targets(&self.cluster.layout, &self.record, &self.topology)
+        let mut targets = timeline::targets(&self.cluster.layout, &self.record, &self.topology);
+        targets.selected.clone_from(&self.cluster.host.selected);
+        targets
     }
 
     /// Restarts the network's supervisor if it was killed or is outdated. Returns false if the cluster is down.

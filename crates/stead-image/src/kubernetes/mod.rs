@@ -7,6 +7,7 @@
 mod checkout;
 pub mod containerd;
 pub mod own;
+pub mod plugins;
 pub mod prebuilt;
 pub mod release;
 pub mod versions;
@@ -39,6 +40,9 @@ pub struct BinaryLayer {
     /// The digest of the squashfs.
     pub digest: Digest,
     pub binaries: BTreeMap<String, Binary>,
+    /// The user's CNI plugins, by their [names](plugins::PREFIX) in the script that replaces them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub plugins: BTreeMap<String, Digest>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,5 +93,5 @@ fn pack(
     let binaries: BTreeMap<_, _> = files.into_iter().map(|(name, (_, binary))| (name, binary)).collect();
     let found = binaries.iter().map(|(name, binary)| (name.clone(), Some(binary.version.clone())));
     versions::remember(store, &digest, &found.collect());
-    Ok(BinaryLayer { digest, binaries })
+    Ok(BinaryLayer { digest, binaries, plugins: BTreeMap::new() })
 }

@@ -1,6 +1,6 @@
-//! Packs the user's own binaries (`kubernetes.from`), with the script that replaces them on a running node.
+//! Packs the user's own binaries (`kubernetes.from`) and CNI plugins, with the script that replaces them on a running node.
 
-use super::{Binary, BinaryLayer, checkout::Checkout, file_entry, pack};
+use super::{Binary, BinaryLayer, checkout::Checkout, file_entry, pack, plugins, plugins::Plugins};
 use crate::{
     archive::{
         merge::Source,
@@ -37,8 +37,20 @@ type Files = BTreeMap<String, PathBuf>;
 
 /// Returns the layer for a source checkout, a tar archive, a directory of binaries or a single binary. A checkout is
 /// compiled first.
-pub fn layer(store: &Store, path: &Path, progress: &mut dyn FnMut(Progress)) -> Result<BinaryLayer> {
+pub fn layer(
+    store: &Store,
+    from: Option<&Path>,
+    plugins: &Plugins,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<BinaryLayer> {
     let _shared = store.lock_shared()?;
+    let Some(path) = from else {
+        return steps::run(store, false, progress, |steps| {
+            let key = new_key("plugins", plugins).digest();
+            let pack = |scratch: &Scratch| pack_own(store, scratch, &Files::new(), plugins, str::to_owned);
+            steps.step(STEP, "pack the CNI plugins", &key, false, BinaryLayer::blobs, pack)
+        });
+    };
     let shown = path.display().to_string();
     if !path.try_exists().at("stat", path)? {
         return Err(ImageError::input(shown, "the path in `kubernetes.from` does not exist"));
@@ -48,11 +60,11 @@ pub fn layer(store: &Store, path: &Path, progress: &mut dyn FnMut(Progress)) -> 
         let packed = if let Some(checkout) = Checkout::open(path)? {
             // The lock protects the output directory until the binaries are packed.
             let (_lock, files) = checkout.build(&steps, STEP)?;
-            of_files(&steps, &files, &mut inputs, &shown)
+            of_files(&steps, &files, plugins, &mut inputs, &shown)
         } else if let Some(files) = binaries_at(path) {
-            of_files(&steps, &files, &mut inputs, &shown)
+            of_files(&steps, &files, plugins, &mut inputs, &shown)
         } else {
-            of_archive(&steps, path, &mut inputs, &shown)
+            of_archive(&steps, path, plugins, &mut inputs, &shown)
         };
         inputs.save();
         packed
@@ -73,14 +85,24 @@ fn binaries_at(path: &Path) -> Option<Files> {
     Some(DIRECTORIES.into_iter().map(list).find(|files| !files.is_empty()).unwrap_or_default())
 }
 
-fn new_key(kind: &str) -> Key {
+fn new_key(kind: &str, plugins: &Plugins) -> Key {
     let mut key = Key::new("kubernetes-own-1");
     key.text(SCRIPT).text(kind);
+    for (name, plugin) in &plugins.0 {
+        key.text(plugins::PREFIX).text(name).text(plugin.digest.as_str());
+    }
     key
 }
 
-fn of_files(steps: &Steps<'_>, files: &Files, inputs: &mut Inputs, shown: &str) -> Result<BinaryLayer> {
-    let mut key = new_key("files");
+fn of_files(
+    steps: &Steps<'_>,
+    files: &Files,
+    plugins: &Plugins,
+    inputs: &mut Inputs,
+    shown: &str,
+) -> Result<BinaryLayer> {
+    require_binaries(files, shown)?;
+    let mut key = new_key("files", plugins);
     let mut digests: Vec<(&PathBuf, Digest)> = Vec::new();
     for (name, file) in files {
         let digest = inputs.file(file)?;
@@ -89,7 +111,7 @@ fn of_files(steps: &Steps<'_>, files: &Files, inputs: &mut Inputs, shown: &str) 
     }
     let what = format!("pack the binaries of {shown}");
     steps.step(STEP, &what, &key.digest(), false, BinaryLayer::blobs, |scratch| {
-        let layer = pack_own(steps.store, scratch, files, shown, |name| files[name].display().to_string())?;
+        let layer = pack_own(steps.store, scratch, files, plugins, |name| files[name].display().to_string())?;
         for (file, expected) in &digests {
             if digest::of_file(file)?.0 != *expected {
                 let reason = "the file changed while it was being read; wait for its build to finish";
@@ -100,8 +122,14 @@ fn of_files(steps: &Steps<'_>, files: &Files, inputs: &mut Inputs, shown: &str) 
     })
 }
 
-fn of_archive(steps: &Steps<'_>, path: &Path, inputs: &mut Inputs, shown: &str) -> Result<BinaryLayer> {
-    let mut key = new_key("archive");
+fn of_archive(
+    steps: &Steps<'_>,
+    path: &Path,
+    plugins: &Plugins,
+    inputs: &mut Inputs,
+    shown: &str,
+) -> Result<BinaryLayer> {
+    let mut key = new_key("archive", plugins);
     key.text(inputs.file(path)?.as_str());
     steps.step(STEP, &format!("unpack {shown}"), &key.digest(), false, BinaryLayer::blobs, |scratch| {
         let policy = TarPolicy { merge_usr: false, ..TarPolicy::OVERLAY };
@@ -119,8 +147,17 @@ fn of_archive(steps: &Steps<'_>, path: &Path, inputs: &mut Inputs, shown: &str) 
             }
             io::copy(data, &mut File::create(&file).at("create", &file)?).map(drop).at("unpack", path)
         })?;
-        pack_own(steps.store, scratch, &files, shown, |name| format!("{name} in {shown}"))
+        require_binaries(&files, shown)?;
+        pack_own(steps.store, scratch, &files, plugins, |name| format!("{name} in {shown}"))
     })
+}
+
+fn require_binaries(files: &Files, shown: &str) -> Result<()> {
+    if files.is_empty() {
+        let reason = format!("not a Kubernetes checkout, and contains none of {}", ALL.join(", "));
+        return Err(ImageError::input(shown, reason));
+    }
+    Ok(())
 }
 
 /// Packs the binaries together with the script and the digests that it reads. `describe` names a binary in errors.
@@ -128,23 +165,28 @@ fn pack_own(
     store: &Store,
     scratch: &Scratch,
     files: &Files,
-    shown: &str,
+    plugins: &Plugins,
     describe: impl Fn(&str) -> String,
 ) -> Result<BinaryLayer> {
-    if files.is_empty() {
-        let reason = format!("not a Kubernetes checkout, and contains none of {}", ALL.join(", "));
-        return Err(ImageError::input(shown, reason));
-    }
     let script = SCRIPT_PATH.trim_start_matches('/');
-    let text =
-        |path: &str, text: &str, mode| (file_entry(path, text.len() as u64, mode), text.as_bytes().to_vec());
-    let mut more = vec![text(script, SCRIPT, 0o755)];
+    let entry = |path: &str, bytes: &[u8], mode| (file_entry(path, bytes.len() as u64, mode), bytes.to_vec());
+    let checksum = |name: &str, digest: &Digest| {
+        let path = Path::new(script).with_file_name(format!("{name}.sha256"));
+        entry(&path.to_string_lossy(), format!("{}\n", digest.hex()).as_bytes(), 0o644)
+    };
+    let mut more = vec![entry(script, SCRIPT.as_bytes(), 0o755)];
     let mut binaries = BTreeMap::new();
     for (name, file) in files {
         let binary = Binary::read(file, &describe(name))?;
-        let path = Path::new(script).with_file_name(format!("{name}.sha256"));
-        more.push(text(&path.to_string_lossy(), &format!("{}\n", binary.digest.hex()), 0o644));
+        more.push(checksum(name, &binary.digest));
         binaries.insert(name.clone(), (fs::canonicalize(file).at("resolve", file)?, binary));
     }
-    pack(store, scratch, binaries, more)
+    let mut digests = BTreeMap::new();
+    for (file, plugin) in &plugins.0 {
+        let name = format!("{}{file}", plugins::PREFIX);
+        more.push(entry(&format!("{}/{file}", plugins::DIRECTORY), &plugin.bytes, 0o755));
+        more.push(checksum(&name, &plugin.digest));
+        digests.insert(name, plugin.digest.clone());
+    }
+    Ok(BinaryLayer { plugins: digests, ..pack(store, scratch, binaries, more)? })
 }

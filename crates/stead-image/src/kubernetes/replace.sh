@@ -1,5 +1,6 @@
 #!/bin/sh
-# Replaces the Kubernetes binaries from `kubernetes.from` on a running node. `stead up` calls this script.
+# Replaces the Kubernetes binaries from `kubernetes.from` on a running node, and the CNI plugins, whose NAME starts with
+# "cni.". `stead up` calls this script.
 #
 #   boot NAME:RELEASE:SHA256...   reapply earlier replacements; the arguments are the binaries that the node should run
 #   status                        print "NAME SHA256" for each binary, or "NAME pending" during a replacement
@@ -15,6 +16,13 @@ layer=/usr/lib/stead/own-binaries
 kept=/var/lib/kubernetes/own-binaries
 state=/run/stead/own-binaries
 
+target() {
+    case $1 in
+    cni.*) echo "/opt/cni/bin/${1#cni.}" ;;
+    *) echo "/usr/bin/$1" ;;
+    esac
+}
+
 checksum() {
     sha256sum <"$1" | cut -d ' ' -f 1
 }
@@ -26,8 +34,8 @@ record() {
 
 # Unmounts lazily, because the old process still runs the file.
 unmount() {
-    while mountpoint -q "/usr/bin/$1"; do
-        umount --lazy "/usr/bin/$1"
+    while mountpoint -q "$(target "$1")"; do
+        umount --lazy "$(target "$1")"
     done
 }
 
@@ -36,7 +44,7 @@ restore() {
     unmount "$1"
     rm -f "$kept/$1.new" "$kept/$1.part"
     if [ -f "$kept/$1" ]; then
-        mount --bind "$kept/$1" "/usr/bin/$1"
+        mount --bind "$kept/$1" "$(target "$1")"
         record "$1" "$(checksum "$kept/$1")"
     else
         record "$1" "$(cat "$layer/$1.sha256")"
@@ -80,7 +88,7 @@ install)
     record "$1" pending
     unmount "$1"
     mv "$kept/$1.part" "$kept/$1.new"
-    mount --bind "$kept/$1.new" "/usr/bin/$1"
+    mount --bind "$kept/$1.new" "$(target "$1")"
     ;;
 stop)
     kill -TERM "$1" 2>/dev/null || exit 0

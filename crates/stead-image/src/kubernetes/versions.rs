@@ -133,7 +133,10 @@ fn resolve(layer: &Path, mut path: String, mut target: Option<String>) -> Result
 
 /// Writes a program of a [`super::BinaryLayer`] to `out`.
 pub fn copy_program(layer: &Path, name: &str, out: &mut dyn Write) -> Result<()> {
-    copy(layer, &format!("/{BIN}/{name}"), out)
+    match name.strip_prefix(super::plugins::PREFIX) {
+        Some(plugin) => copy(layer, &format!("/{}/{plugin}", super::plugins::DIRECTORY), out),
+        None => copy(layer, &format!("/{BIN}/{name}"), out),
+    }
 }
 
 fn copy(layer: &Path, path: &str, out: &mut dyn Write) -> Result<()> {

@@ -79,7 +79,7 @@ fn a_release_is_verified_resumed_and_cached() {
 #[stead_test(files, programs("mksquashfs", "tar"))]
 fn own_binaries_come_from_a_directory_a_file_or_a_tarball() {
     let (fixture, store) = fixture();
-    let layer = |path: &str| own::layer(&store, &fixture.path(path), &mut drop);
+    let layer = |path: &str| own::layer(&store, Some(&fixture.path(path)), &Default::default(), &mut drop);
     write(&fixture, "out/kubernetes/server/bin/kube-proxy", binary("v1.38.0-alpha.0.7+ab", "a"));
     write(&fixture, "out/kubernetes/server/bin/kubelet", binary("v1.37.2", "a"));
     write(&fixture, "out/kubernetes/server/bin/kube-proxy.tar", "an image");
@@ -132,7 +132,7 @@ fn only_the_changed_component_of_a_checkout_changes() {
             "package main\nimport \"k8s.io/component-base/version\"\nfunc main() { println(version.Get(), ";
         write(&fixture, &format!("k/cmd/{name}/main.go"), format!("{source}{more}) }}\n"));
     };
-    let layer = || own::layer(&store, &fixture.path("k"), &mut drop);
+    let layer = || own::layer(&store, Some(&fixture.path("k")), &Default::default(), &mut drop);
     program("kubelet", "1");
     program("kube-proxy", "1");
     let first = layer().unwrap();

@@ -84,6 +84,7 @@ fn spec(up: &Up, name: &str, n: u8) -> NodeMachine {
         spec_dir: dir.clone(),
         disks: vec![MachineDisk { serial: "data".into(), path: dir.join("data.img"), size: Bytes::mib(128) }],
         nics: vec![MachineNic {
+            model: Default::default(),
             name: "eth0".into(),
             bridge: "lan".into(),
             mac: format!("02:00:00:00:00:0{n}").parse().unwrap(),

@@ -87,6 +87,7 @@ pub fn spec(up: &Up, image: &Image) -> NodeMachine {
         spec_dir,
         disks: vec![MachineDisk { serial: "data".into(), path: dir.join("data.img"), size: Bytes::mib(256) }],
         nics: vec![MachineNic {
+            model: Default::default(),
             name: "eth0".into(),
             bridge: "lan".into(),
             mac: "02:00:00:00:00:01".parse().unwrap(),

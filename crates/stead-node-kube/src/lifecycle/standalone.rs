@@ -213,6 +213,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
     let families = [true, false].map(|v4| own.iter().find(|a| a.is_ipv4() == v4).copied());
     let settings = KubernetesSpec {
         control_plane: false,
+        cluster: None,
         bootstrap: Bootstrap::Kubeadm,
         addresses: families.into_iter().flatten().collect(),
         pod_cidrs: Vec::new(),

@@ -51,6 +51,9 @@ pub async fn check_restore(
             "etcd would replay its old log over the backup; restore into a cluster without this argument";
         return Err(RequestError::Key { key, reason: reason.to_owned() }.into());
     }
+    if record.resetting.is_some() || record.restoring_cluster.as_ref() != record.spec.selected() {
+        record.check_not_restoring()?;
+    }
     backup_file::check(file)?;
     let (first, agent) = client_env::api_node(&cluster.host, cluster.name(), &record).await?;
     let others = other_members(&cluster.host, &record, &first).await?;
@@ -71,7 +74,8 @@ pub async fn restore(
     events: &Events,
 ) -> Result<UpReport, ClusterError> {
     let layout = &cluster.layout;
-    let (mut record, agent, others) = check_restore(cluster, file).await?;
+    let (selected, agent, others) = check_restore(cluster, file).await?;
+    let mut record = cluster.record()?;
     let first = agent.node().clone();
     // A rerun would save a half-restored database. This must precede the upload, which uses the same directory on the node.
     if record.restoring.is_none() {
@@ -84,6 +88,7 @@ pub async fn restore(
     let before = Access::before_restore(layout, &agent, record.restoring.is_some(), events).await?;
     // Until all other nodes have been reset, the nodes may belong to two different clusters.
     let unfinished = record.restoring.replace(file.to_owned());
+    record.restoring_cluster = selected.spec.selected().cloned();
     record.save(layout)?;
     let begin = ResetRequest { from_backup: true, new_keys: false };
     if let Err(e) = agent.reset(&begin).await {
@@ -95,6 +100,7 @@ pub async fn restore(
                 .await
                 .is_ok_and(|e| matches!(e.state, EngineState::Online | EngineState::Evacuated))
         {
+            record.restoring_cluster.take_if(|_| unfinished.is_none());
             record.restoring = unfinished;
             record.save(layout)?;
             if !had_revocations {
@@ -108,6 +114,7 @@ pub async fn restore(
     let is_revoked = revocations.apply(&agent, events).await.is_ok();
     reset_others(layout, &mut record, first, &others).await?;
     record.restoring = None;
+    record.restoring_cluster = None;
     record.save(layout)?;
     if is_revoked {
         Access::forget(layout)?;
@@ -140,8 +147,10 @@ pub(crate) async fn reset_others(
     first: NodeName,
     others: &[Client],
 ) -> Result<(), ClusterError> {
-    record.members = [first].into();
-    record.leaving.clear();
+    let own = record.select(record.cluster_of(&first).as_ref())?;
+    record.members = &record.members - &own.members;
+    record.members.insert(first);
+    record.leaving.retain(|node, _| !own.leaving.contains_key(node));
     record.save(layout)?;
     let leave = ResetRequest { from_backup: false, new_keys: false };
     ClusterError::all(failures(join_all(others.iter().map(|other| other.reset(&leave))).await))
@@ -154,5 +163,5 @@ fn failures<T>(results: Vec<Result<T, ClientError>>) -> Vec<ClusterError> {
 fn load_kubernetes_record(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> {
     let record = Record::require(&host.any_layout(cluster))?;
     record.require_kubernetes("backups")?;
-    Ok(record)
+    record.select_one(host.selected.as_ref())
 }

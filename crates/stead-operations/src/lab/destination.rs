@@ -1,5 +1,6 @@
 //! Resolves where a trace or a connection goes: to a node, an address or a Kubernetes Service.
 
+use futures_util::future::join_all;
 use ipnet::IpNet;
 use serde::Deserialize;
 use std::net::{IpAddr, SocketAddr};
@@ -92,6 +93,7 @@ impl Destination {
         let record = Record::require(&host.any_layout(cluster))?;
         let topology = Topology::from_spec(&record.spec)
             .map_err(|KeyError { key, reason }| RequestError::Key { key, reason })?;
+        let selected = record.select(host.selected.as_ref())?;
         let plain = |address| Endpoint { address, port: self.port, udp };
         match &self.place {
             Place::Node { name, network } => {
@@ -105,7 +107,9 @@ impl Destination {
             }
             Place::Address(address) => {
                 // An address must also work while a fault keeps the API from answering.
-                let services = services(host, &record).await.unwrap_or_default();
+                let clusters = selected.split();
+                let services = join_all(clusters.iter().map(|cluster| services(host, cluster))).await;
+                let services = Vec::from_iter(services.into_iter().flatten().flatten());
                 let mut own =
                     services.iter().filter(|service| service.addresses(true).any(|own| own == *address));
                 Ok(own
@@ -114,6 +118,8 @@ impl Destination {
             }
             Place::Service { namespace, name } => {
                 record.require_kubernetes("Services")?;
+                let record =
+                    record.select_one(host.selected.clone().or_else(|| record.cluster_of(from)).as_ref())?;
                 let refuse = |reason: String| {
                     RequestError::Destination(format!("Service {namespace}/{name} {reason}"))
                 };

@@ -213,6 +213,14 @@ impl Nodes<'_> {
     async fn list_instances(&self) -> Option<Vec<InstanceStatus>> {
         let record =
             Record::require(&self.host.layout(&self.lab.cluster)).ok().filter(|r| !r.engine.is_none())?;
+        let mut instances = Vec::new();
+        for cluster in record.split() {
+            instances.extend(self.instances_of(&cluster).await.unwrap_or_default());
+        }
+        Some(instances)
+    }
+
+    async fn instances_of(&self, record: &Record) -> Option<Vec<InstanceStatus>> {
         for node in record.api_nodes() {
             if let Ok(agent) = remote::connect(self.host, &self.lab.cluster, node.as_str())
                 && let Some(Ok(instances)) = agent.within(LIST_TIMEOUT, agent.instances()).await

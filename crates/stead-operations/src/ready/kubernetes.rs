@@ -211,10 +211,15 @@ pub(super) async fn find_unready(
     let problem =
         |one: &Object| one.problem().or_else(|| one.lacks_pods(&objects).then(|| "lacks a pod".to_owned()));
     let unready = Vec::from_iter(objects.iter().filter_map(|one| Some(one.describe(&problem(one)?))));
+    let selected = record.spec.selected();
     if !unready.is_empty() {
-        return Ok(unready);
+        let place = selected.map(|name| format!("{name}: ")).unwrap_or_default();
+        return Ok(unready.iter().map(|text| format!("{place}{text}")).collect());
     }
-    let members = status.nodes.iter().filter(|node| node.engine.part.is_some());
+    let members = status
+        .nodes
+        .iter()
+        .filter(|node| node.engine.part.is_some() && node.engine.cluster.as_ref() == selected);
     Ok(try_join_all(members.map(|node| check_node(host, status, node, &objects))).await?.concat())
 }
 

@@ -3,6 +3,7 @@
 mod kubernetes;
 
 use crate::status::{self, ClusterStatus, NodeLine};
+use futures_util::future::try_join_all;
 use std::time::Duration;
 use stead_cluster::{
     ClusterError, Events, Host, Record,
@@ -46,13 +47,17 @@ pub async fn wait(
 async fn find_unready(host: &Host, cluster: &ClusterName) -> Result<Vec<String>, ClusterError> {
     let status = status::status(host, cluster).await?;
     let nodes = Vec::from_iter(status.nodes.iter().filter_map(node_problem));
-    let record = Record::require(&host.any_layout(cluster))?;
+    let record = Record::require(&host.any_layout(cluster))?.select(host.selected.as_ref())?;
     if !nodes.is_empty() || record.engine.is_none() {
         return Ok(nodes);
     }
     let query = async {
         match record.engine.has_control_planes() {
-            true => kubernetes::find_unready(host, &record, &status).await,
+            true => {
+                let clusters = record.split();
+                let unready = clusters.iter().map(|cluster| kubernetes::find_unready(host, cluster, &status));
+                Ok(try_join_all(unready).await?.concat())
+            }
             false => unready_instances(host, &status).await,
         }
     };

@@ -1,6 +1,7 @@
 //! Replaces the CAs and the service account key of Kubernetes, by restoring the cluster's own backup with new keys.
 
 use crate::backup;
+use futures_util::future::join_all;
 use std::time::Duration;
 use stead_cluster::{
     ClusterError, Host, Record,
@@ -26,21 +27,28 @@ for token in $tokens; do
 done
 "#;
 
-/// Restarts one control plane with new keys, and resets the other members so that the next `up` joins them to it.
-pub(super) async fn install_keys(host: &Host, record: &mut Record) -> Result<(), ClusterError> {
+/// Restarts one control plane with new keys, and resets the other members so that the next `up` joins them to it. `record`
+/// describes one cluster of the `lab`.
+pub(super) async fn install_keys(host: &Host, record: &Record, lab: &mut Record) -> Result<(), ClusterError> {
     let layout = host.layout(&record.spec.name);
     let (first, agent) = client_env::api_node(host, layout.cluster(), record).await?;
     let others = backup::other_members(host, record, &first).await?;
     agent.back_up().await?;
     agent.reset(&ResetRequest { from_backup: true, new_keys: true }).await?;
-    backup::reset_others(&layout, record, first, &others).await?;
+    backup::reset_others(&layout, lab, first, &others).await?;
     // Both directories have the snapshot's private keys.
     let [backup, replaced] = [BACKUP, "replaced"].map(|name| format!("{ENGINE_DIR}/{name}"));
     remote::run(&agent, &["rm", "-r", &backup, &replaced], "").await.map(drop)
 }
 
-/// Runs [`CLEAN_UP`] at least once, and retries until `timeout`.
-pub(super) async fn clean_up(host: &Host, record: &Record, timeout: Duration) -> Result<(), ClusterError> {
+/// Runs [`CLEAN_UP`] in each cluster at least once, and retries until `timeout`.
+pub(super) async fn clean_up(host: &Host, lab: &Record, timeout: Duration) -> Result<(), ClusterError> {
+    let clusters = lab.split();
+    let results = join_all(clusters.iter().map(|record| clean_up_cluster(host, record, timeout))).await;
+    results.into_iter().collect()
+}
+
+async fn clean_up_cluster(host: &Host, record: &Record, timeout: Duration) -> Result<(), ClusterError> {
     let (_, agent) = client_env::api_node(host, &record.spec.name, record).await?;
     let poller = Poller::new(timeout, RETRY_INTERVAL);
     loop {

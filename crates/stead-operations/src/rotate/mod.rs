@@ -79,7 +79,9 @@ pub async fn rotate_keys(cluster: &LockedCluster, events: &Events) -> Result<UpR
     };
     let report;
     if record.engine.has_control_planes() {
-        kubernetes::install_keys(host, &mut record).await?;
+        for one in record.split() {
+            kubernetes::install_keys(host, &one, &mut record).await?;
+        }
         let cleaned = kubernetes::clean_up(host, &record, Duration::ZERO).await;
         report = restart.await?;
         // Admission webhooks may be unreachable until their pods have restarted.

@@ -19,6 +19,7 @@ mod checks;
 mod copy;
 mod leases;
 mod memory;
+mod one_cluster;
 mod restore;
 
 pub use crate::rotate::{Keys, is_rotating, rotate_keys};

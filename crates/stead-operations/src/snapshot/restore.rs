@@ -1,6 +1,8 @@
 //! Creates a cluster from a snapshot, or resets one to it.
 
-use super::{DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, refuse};
+use super::{
+    DESCRIPTION, Snapshot, SnapshotName, added_files, checks, copy, leases, memory, one_cluster, refuse,
+};
 use crate::{
     archive::contents,
     rotate::{self, Keys},
@@ -53,6 +55,8 @@ pub struct Restoration {
     /// Whether [`rotate_keys`](super::rotate_keys) must follow the cluster's start.
     pub rotates_keys: bool,
     snapshot: Snapshot,
+    /// The Kubernetes cluster to reset, unless that is the whole lab.
+    selected: Option<NodeName>,
     /// The cluster's new record.
     record: Record,
     _in_use: File,
@@ -82,6 +86,9 @@ impl Restoration {
         let snapshot = super::describe(host, name)?;
         claim::check(layout)?;
         let action = choose(handle, &snapshot, existing)?;
+        if let Some(selected) = host.selected.as_ref().filter(|_| existing == Existing::Reset) {
+            return Self::plan_one(handle, selected, snapshot, (action, keys), in_use).await;
+        }
         let (mut warnings, mut deletions, mut kept_files) = (Vec::new(), Vec::new(), Vec::new());
         let record = if action == Action::Keep {
             warnings.push(format!(
@@ -121,7 +128,62 @@ impl Restoration {
             kept_files = added_files::find(&current, &captured, &contents::referenced_files(&record)?)
                 .map_err(ClusterError::file("read", &current))?;
         }
-        Ok(Self { action, deletions, kept_files, warnings, rotates_keys, snapshot, record, _in_use: in_use })
+        Ok(Self {
+            action,
+            deletions,
+            kept_files,
+            warnings,
+            rotates_keys,
+            snapshot,
+            selected: None,
+            record,
+            _in_use: in_use,
+        })
+    }
+
+    /// Like [`Self::plan`], for one Kubernetes cluster of a lab.
+    async fn plan_one(
+        handle: &Cluster,
+        selected: &NodeName,
+        snapshot: Snapshot,
+        (action, keys): (Action, Keys),
+        in_use: File,
+    ) -> Result<Self, ClusterError> {
+        let record = handle.record()?;
+        if record.restoring.is_some() || record.restoring_cluster.as_ref() != Some(selected) {
+            record.check_not_restoring()?;
+        }
+        let current = record.select(Some(selected))?;
+        let captured = checks::read_intact(&handle.host, &snapshot)?;
+        let (rotates_keys, warning) = choose_keys(handle, &snapshot, &captured, action, keys)?;
+        let obstacle = match captured.select(Some(selected)) {
+            Err(_) => Some("it was taken before that cluster was added"),
+            Ok(_) if rotates_keys => {
+                Some("new keys need a restart of the whole lab, and --keep-keys is not given")
+            }
+            Ok(captured) => one_cluster::obstacle(&snapshot, &captured, &current),
+        };
+        if let Some(reason) = obstacle {
+            return Err(refuse(
+                &snapshot.name,
+                SnapshotProblem::CannotSelect { cluster: selected.clone(), reason },
+            ));
+        }
+        copy::check_space(&super::dir(&handle.host, &snapshot.name), snapshot.size_bytes)?;
+        stead_cluster::power::check_node_binary(handle).await?;
+        let mut deletions = down::deletions(handle).await;
+        deletions.retain(|deletion| current.members.contains(&deletion.node));
+        Ok(Self {
+            action,
+            deletions,
+            kept_files: Vec::new(),
+            warnings: Vec::from_iter(warning),
+            rotates_keys,
+            snapshot,
+            selected: Some(selected.clone()),
+            record,
+            _in_use: in_use,
+        })
     }
 
     /// Puts the contents of the snapshot into the cluster that it was planned for, and leaves it stopped. A new cluster
@@ -134,11 +196,14 @@ impl Restoration {
         if self.action == Action::Keep {
             return Ok(());
         }
+        let source = super::dir(host, &self.snapshot.name);
+        if let Some(selected) = &self.selected {
+            return one_cluster::reset(cluster, selected, &self.snapshot, source, events).await;
+        }
         contents::name_images(host, record, &self.snapshot.images)?;
         contents::relocate(record, layout);
 
         events.step("copy the disks");
-        let source = super::dir(host, &self.snapshot.name);
         let (staged, locked, copied) = (layout.trash(), cluster.clone(), record.clone());
         let (snapshot, rotates_keys) = (self.snapshot.clone(), self.rotates_keys);
         let kept = self.kept_files.clone();

@@ -82,7 +82,9 @@ async fn collect_cluster(bundle: &mut Bundle, host: &Host, cluster: &ClusterName
     match &record {
         Ok(record) => {
             if record.engine.has_control_planes() {
-                collect_kubernetes(bundle, host, record, deadline).await;
+                for cluster in record.split() {
+                    collect_kubernetes(bundle, host, &cluster, deadline).await;
+                }
             }
             add_settings(bundle, host, record);
         }
@@ -165,6 +167,7 @@ fn add_settings(bundle: &mut Bundle, host: &Host, record: &Record) {
 
 /// Registers the values of all Secrets, because pods may log them, and adds the tables of `kubectl get`.
 async fn collect_kubernetes(bundle: &mut Bundle, host: &Host, record: &Record, deadline: Instant) {
+    let dir = record.spec.selected().map_or("kubernetes".to_owned(), |name| format!("kubernetes/{name}"));
     let mut reason = String::new();
     for node in &record.api_nodes() {
         let get = async |what: &str, format: &str, limit| {
@@ -189,12 +192,12 @@ async fn collect_kubernetes(bundle: &mut Bundle, host: &Host, record: &Record, d
             }
         }
         for table in KUBERNETES_TABLES {
-            bundle.add_log(&format!("kubernetes/{table}.txt"), get(table, "wide", MAX_LOG_BYTES).await);
+            bundle.add_log(&format!("{dir}/{table}.txt"), get(table, "wide", MAX_LOG_BYTES).await);
         }
         return;
     }
     bundle.skip(
-        "kubernetes",
+        &dir,
         format_args!("cannot list Secrets, so pod logs were not searched for their values: {reason}"),
     );
 }

@@ -36,6 +36,8 @@ pub struct Experiment {
     pub cluster: UpRequest,
     /// The absolute directory in which commands run on this host.
     pub directory: PathBuf,
+    /// The cluster file, limited to the Kubernetes cluster that the scenario selects.
+    pub(crate) tested: ClusterSpec,
     pub(crate) topology: Topology,
     /// The role of each node.
     roles: BTreeMap<NodeName, NodeName>,
@@ -50,7 +52,9 @@ impl Experiment {
         let topology = Topology::from_spec(&cluster.spec)
             .map_err(|error| KeyError { key: "cluster".to_owned(), reason: error.to_string() })?;
         let roles = cluster.spec.resolve().into_iter().map(|node| (node.name, node.role)).collect();
-        let mut experiment = Self { scenario, cluster, directory, topology, roles, survey: OnceLock::new() };
+        let tested = tested_cluster(&cluster.spec, scenario.select.as_ref())?;
+        let mut experiment =
+            Self { scenario, cluster, directory, tested, topology, roles, survey: OnceLock::new() };
         experiment.cluster.spec.watch = experiment.watch();
         validate::validate(&experiment)?;
         Ok(experiment)
@@ -99,7 +103,7 @@ impl Experiment {
             nodes.iter().any(|node| node.forwards) || spec.networks.iter().any(|network| network.engine);
         let candidates = match self.topology.node(node) {
             Some(node) => vec![node.name.clone()],
-            None => spec.resolve().into_iter().filter(|node| node.is_member).map(|node| node.name).collect(),
+            None => self.members(),
         };
         let own = nodes.iter().filter(|node| candidates.contains(&node.name)).flat_map(|node| &node.nics);
         let own = Vec::from_iter(own.filter(|nic| nic.is_physical()).map(|nic| nic.network.as_str()));
@@ -217,6 +221,23 @@ impl Experiment {
         }
         Ok(None)
     }
+}
+
+fn tested_cluster(lab: &ClusterSpec, selected: Option<&NodeName>) -> Result<ClusterSpec, KeyError> {
+    let known = Vec::from_iter(lab.cluster_names().iter().map(ToString::to_string)).join(", ");
+    let reason = match selected {
+        None if known.is_empty() => return Ok(lab.clone()),
+        Some(name) if let Some(spec) = lab.select(name) => return Ok(spec),
+        Some(_) if known.is_empty() => "the cluster file does not set `kubernetes.clusters`".to_owned(),
+        Some(name) => format!("the lab has no cluster {name}, but only {known}"),
+        None => {
+            return Err(KeyError::new(
+                "cluster",
+                format!("the lab has the clusters {known}; name one with `select`"),
+            ));
+        }
+    };
+    Err(KeyError::new("select", reason))
 }
 
 /// Renames a cluster, and removes the keys that a second copy of it cannot have. Returns those keys.

@@ -26,7 +26,7 @@ impl Experiment {
 
     /// Returns the nodes that join the engine, or would if there were one.
     pub(crate) fn members(&self) -> Vec<NodeName> {
-        self.cluster.spec.resolve().into_iter().filter(|node| node.is_member).map(|node| node.name).collect()
+        self.tested.resolve().into_iter().filter(|node| node.is_member).map(|node| node.name).collect()
     }
 
     /// Returns the nodes that run a workload.

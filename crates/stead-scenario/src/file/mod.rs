@@ -33,6 +33,10 @@ pub struct Scenario {
     pub directory: Option<PathBuf>,
     /// The path of a cluster file or a compose file, relative to `directory`. The clusters of the runs get other names.
     pub cluster: PathBuf,
+    /// The Kubernetes cluster to test, which a lab with several requires. Its nodes get the random faults, and `kubectl`,
+    /// targets and the names of pods refer to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub select: Option<NodeName>,
     /// Default values for each `$(NAME)` in this file and the cluster file, and for a compose file's variables. `--set
     /// NAME=VALUE` overrides them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -165,6 +169,7 @@ impl Scenario {
     pub fn for_compose_file(file: PathBuf, start_period: Time) -> Self {
         Self {
             directory: None,
+            select: None,
             cluster: file,
             parameters: BTreeMap::new(),
             setup: Vec::new(),

@@ -107,7 +107,7 @@ impl Exit {
     pub fn is_of(&self, process: &Process) -> bool {
         match process {
             Process::Service(name) => self.service == *name,
-            Process::Pod(_) | Process::Instance(_) => self.service == process.to_string(),
+            Process::Pod(_) | Process::Instance(_) => self.service == process.without_cluster().to_string(),
         }
     }
 

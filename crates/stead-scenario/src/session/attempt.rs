@@ -213,8 +213,8 @@ impl Session<'_> {
         let nodes = experiment.topology.nodes.iter().map(|node| node.name.as_str());
         let mut services = logs.services(history, nodes);
         let record = Record::load(&self.clusters.host.layout(name)).ok().flatten();
-        if record.is_some_and(|record| !record.engine.is_none()) {
-            for node in experiment.members() {
+        if let Some(record) = record.filter(|record| !record.engine.is_none()) {
+            for node in record.wanted_members() {
                 services.unwatched.extend(logs.lacks_container_exits(node.as_str()));
             }
         }

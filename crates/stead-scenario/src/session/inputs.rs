@@ -195,5 +195,5 @@ pub fn pin_images(host: &Host, experiment: &Experiment) -> Host {
         .images()
         .into_iter()
         .filter_map(|image| build_of(&image).map(|(digest, _)| (image, digest)));
-    Host { pins: std::sync::Arc::new(pins.collect()), ..host.clone() }
+    Host { pins: std::sync::Arc::new(pins.collect()), ..host.selecting(experiment.scenario.select.as_ref()) }
 }

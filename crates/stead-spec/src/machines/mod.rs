@@ -4,4 +4,5 @@ pub mod apparmor;
 pub(crate) mod disk_role;
 pub mod machine;
 pub mod metal;
+pub mod nic_model;
 pub(crate) mod publish;

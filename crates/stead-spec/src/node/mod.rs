@@ -422,6 +422,11 @@ impl std::fmt::Debug for AgentSpec {
 }
 
 impl NodeSpec {
+    /// Returns the node's Kubernetes cluster, in a lab with several.
+    pub fn kubernetes_cluster(&self) -> Option<&NodeName> {
+        self.engine.as_ref()?.kubernetes.as_ref()?.cluster.as_ref()
+    }
+
     /// Parses and validates a node spec. Errors include the line and key.
     pub fn from_json(file: &str, json: &str) -> Result<Self, SpecError> {
         #[derive(Deserialize)]

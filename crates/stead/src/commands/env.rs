@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
+    naming::Select,
 };
 use clap::Args;
 use std::{
@@ -29,6 +30,8 @@ pub struct Env {
     /// sudo, they belong to you.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "unset")]
     dir: Option<PathBuf>,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -40,7 +43,7 @@ impl Run for Env {
     const NEEDS_SESSION: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
-        let host = &app.host;
+        let host = &self.select.host(app);
         if self.unset {
             let record = Record::require(&host.any_layout(&self.cluster))?;
             let names = Vec::from_iter(record.engine.facts().map(|facts| facts.client_variable));

@@ -4,7 +4,7 @@ use crate::{
     catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
-    naming::NodeList,
+    naming::{NodeList, Select},
     output, progress,
 };
 use clap::Args;
@@ -36,6 +36,8 @@ const OF_DISKS: &str = "Disks and files";
 pub struct Fault {
     /// Cluster name or cluster file.
     cluster: ClusterName,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -74,7 +76,7 @@ pub struct Target {
     /// A disk of the nodes.
     #[arg(long, value_name = "NAME")]
     disk: Option<String>,
-    /// A Kubernetes pod.
+    /// A Kubernetes pod. In a lab with several clusters, put `CLUSTER:` first, or pass --select.
     #[arg(long, value_name = "[NAMESPACE/]NAME")]
     pod: Option<String>,
     /// An Incus or LXD instance.
@@ -262,7 +264,8 @@ impl Run for Fault {
     const AFTER_CLUSTER: Operand = Operand::Group;
 
     fn run(self, app: &App) -> Result<Exit> {
-        let Self { cluster, json, target, partition, time, moment, node, in_table, disk, link } = self;
+        let Self { cluster, select, json, target, partition, time, moment, node, in_table, disk, link } =
+            self;
         let when = When {
             node: moment.when_node,
             service: moment.when_service,
@@ -308,7 +311,7 @@ impl Run for Fault {
             ..in_table.add_to(target.rule())
         };
         let inject = progress::show(app, async |events| {
-            Ok(stead_faults::inject(&app.host, &cluster, &rule, events).await?)
+            Ok(stead_faults::inject(&select.host(app), &cluster, &rule, events).await?)
         });
         show(app, &app.block_on(inject)?, json)
     }

@@ -5,6 +5,7 @@ use crate::{
     catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
+    naming::Select,
     progress,
 };
 use clap::Args;
@@ -20,6 +21,8 @@ use stead_faults::Selection;
 pub struct Heal {
     /// Cluster name or cluster file.
     cluster: ClusterName,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -41,7 +44,7 @@ impl Run for Heal {
         let selection = if rule == FaultRule::default() { Selection::All } else { Selection::Target(&rule) };
         let layout = app.host.layout(&self.cluster);
         app.block_on(progress::show(app, async |events| {
-            stead_faults::heal(&app.host, &self.cluster, selection, events).await?;
+            stead_faults::heal(&self.select.host(app), &self.cluster, selection, events).await?;
             stead_faults::await_engine(&layout, events).await;
             Ok(())
         }))?;

@@ -34,7 +34,7 @@ pub fn images_to_fetch(app: &App, spec: &ClusterSpec, more: &[ImageName]) -> Vec
 /// Returns whether the store has all images of a cluster and its Kubernetes release, so that it can be planned.
 pub fn is_prepared(app: &App, spec: &ClusterSpec) -> bool {
     images_of(spec, &[]).iter().all(|image| app.host.stores().contains(image).unwrap_or(false))
-        && matches!(preflight::missing_release(&app.host, spec), Ok(None))
+        && preflight::missing_releases(&app.host, spec).is_ok_and(|missing| missing.is_empty())
 }
 
 /// Adds what it takes to get `images`. Nothing is needed if they are in the store or a registry is configured.
@@ -78,7 +78,7 @@ pub fn ensure_images(app: &App, spec: &ClusterSpec) -> Result<()> {
 }
 
 fn warn_of_old_containerd(app: &App, spec: &ClusterSpec) {
-    let Some(version) = spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.version.as_ref()) else {
+    let Some(version) = spec.resolve().iter().filter_map(|node| spec.kubernetes_version(node)).max() else {
         return;
     };
     // `up` reports an image that cannot be read.

@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    naming::Select,
     output,
 };
 use clap::Args;
@@ -19,6 +20,8 @@ use stead_spec::agent::{EngineState, NodeStatus, ServiceState};
 pub struct Status {
     /// Cluster name or cluster file.
     cluster: ClusterName,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -33,7 +36,8 @@ impl Run for Status {
     const NEEDS_SESSION: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
-        let status = app.block_on(async { Ok(status::status(&app.host, &self.cluster).await?) })?;
+        let status =
+            app.block_on(async { Ok(status::status(&self.select.host(app), &self.cluster).await?) })?;
         if self.json {
             app.output.json(&status)?;
         } else {
@@ -121,11 +125,12 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
             Some(KubernetesRole::Worker) => "worker",
             None => "not a member",
         };
+        let cluster = node.engine.cluster.as_ref().map(|name| format!(" of {name}")).unwrap_or_default();
         nodes.push(vec![
             node.name.to_string(),
             node.phase.clone(),
             node.backend.to_string(),
-            part.to_owned(),
+            format!("{part}{cluster}"),
             state,
             engine.and_then(|e| e.version.clone()).unwrap_or_default(),
             node.addresses.join(" "),

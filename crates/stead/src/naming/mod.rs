@@ -10,9 +10,11 @@
 pub mod cluster_file;
 pub mod default_cluster;
 mod node_list;
+mod selection;
 pub mod takeover;
 
 pub use node_list::{NodeList, report_failures};
+pub use selection::Select;
 
 use crate::{
     Context,

@@ -129,6 +129,25 @@ fn machines_make_bonds_and_tags() {
     w.down(&lab);
 }
 
+#[stead_test(vm, inputs("image-metal"), long)]
+fn a_vm_has_the_nic_model_that_the_file_names() {
+    const LAB: &str = "t-models";
+    let w = World::new(&["base", "metal"]);
+    let file = |image: &str, backend: &str| {
+        let machine = format!("machine: {{backend: {backend}, cpus: 1, memory: 512MiB, nic_model: e1000e}}");
+        w.file(LAB, &format!("name: {LAB}\nimage: {image}\nnodes: 1\n{machine}\n"))
+    };
+    for (image, backend, reason) in
+        [("base", "qemu", "has no driver"), ("metal", "namespace", "use `backend: qemu`")]
+    {
+        let said = w.stead(&["up", &file(image, backend)]);
+        assert!(said.code == 2 && said.stderr.contains(reason), "{said:?}");
+    }
+    w.ok(&["up", &file("metal", "qemu")]);
+    assert!(w.exec(LAB, "node1", &["readlink", "/sys/class/net/eth0/device/driver"]).ends_with("/e1000e\n"));
+    w.down(LAB);
+}
+
 #[stead_test(host)]
 fn links_are_bad_as_long_as_they_shall_be() {
     let w = World::new(&["base"]);

@@ -20,7 +20,9 @@ use stead_files::state;
 use stead_image::{
     ImageError, Progress, Store,
     kubernetes::{
-        BinaryLayer, own, release, versions,
+        BinaryLayer, own,
+        plugins::Plugins,
+        release, versions,
         versions::{CRICTL, Versions},
     },
 };
@@ -31,23 +33,27 @@ use stead_spec::{
     programs::kubernetes::{ALL, API_SERVER, CONTROL_PLANE, KUBEADM, KUBELET, KubernetesVersion, NODE},
 };
 
-/// Returns the release that must be added to the cluster's image. There is none if the image has that version already.
+/// Returns the release that must be added to each member's image. There is none if the image has that version already.
 /// `image_store` holds the image, and `store` caches the versions.
-pub(crate) fn needed_release<'a>(
-    spec: &'a ClusterSpec,
+pub(crate) fn needed_releases(
+    spec: &ClusterSpec,
     (image_store, image): (&Store, &Manifest),
     store: &Store,
-) -> Result<Option<&'a KubernetesVersion>, ClusterError> {
-    let Some(version) = spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.version.as_ref()) else {
-        return Ok(None);
-    };
-    if spec.resolve().iter().any(|node| node.is_member && node.image.is_some()) {
-        return Ok(Some(version));
+) -> Result<BTreeMap<NodeName, KubernetesVersion>, ClusterError> {
+    let nodes = spec.resolve();
+    let wanted =
+        nodes.iter().filter_map(|node| Some((node.name.clone(), spec.kubernetes_version(node)?.clone())));
+    let mut needed = BTreeMap::from_iter(wanted);
+    if needed.is_empty() || nodes.iter().any(|node| node.is_member && node.image.is_some()) {
+        return Ok(needed);
     }
     let layers: Vec<_> = image.layers.iter().map(|layer| image_store.blob(&layer.artifact.digest)).collect();
     let found = versions::of_layers(store, &layers)?;
-    let has = |name: &&str| found.get(*name).is_some_and(|found| found.as_ref() == Some(version));
-    Ok((!ALL.iter().all(has)).then_some(version))
+    let has = |name: &str, version: &KubernetesVersion| {
+        found.get(name).is_some_and(|found| found.as_ref() == Some(version))
+    };
+    needed.retain(|_, version| !ALL.iter().all(|name| has(name, version)));
+    Ok(needed)
 }
 
 /// Adds the layers of binaries to the desired members, and fills in the versions. A release goes below a node's
@@ -64,11 +70,11 @@ pub(super) async fn add(
     }
     let inputs = (record.clone(), image.clone(), store.clone(), events.clone());
     let build = move || build_layers(&inputs.0, &inputs.1, &inputs.2, &inputs.3);
-    let (release, own) = blocking("prepare the Kubernetes binaries", build).await??;
+    let (releases, own) = blocking("prepare the Kubernetes binaries", build).await??;
     let mut layers = BTreeSet::new();
     for node in desired.nodes.iter_mut().filter(|node| node.spec.engine.is_some()) {
         let machine = &mut node.machine;
-        if let Some(release) = &release {
+        if let Some(release) = releases.get(&machine.name) {
             let at = machine.layers.len() - overlays.get(&machine.name).map_or(0, Vec::len);
             machine.layers.insert(at, store.blob(&release.digest));
         }
@@ -92,59 +98,89 @@ pub(super) async fn add(
     };
     desired.binaries = match blocking("read the Kubernetes versions", read).await? {
         // A host that only runs pulled images does not need unsquashfs. The image's manifest has its version.
-        Err(ImageError::ToolMissing { .. }) if release.is_none() && own.is_none() => return Ok(()),
+        Err(ImageError::ToolMissing { .. }) if releases.is_empty() && own.is_none() => return Ok(()),
         other => other?,
     };
-    check(desired, record, events)
+    record.split().iter().try_for_each(|cluster| check(desired, cluster, events))
 }
 
-/// Returns the layers of the release and of the user's own binaries.
+/// Returns the layers of each member's release and of the user's own binaries.
 fn build_layers(
     record: &Record,
     image: &Manifest,
     store: &Store,
     events: &Events,
-) -> Result<(Option<BinaryLayer>, Option<BinaryLayer>), ClusterError> {
-    let from_cache = |version| {
-        release::cached(store, version).ok_or_else(|| RequestError::Key {
+) -> Result<(BTreeMap<NodeName, BinaryLayer>, Option<BinaryLayer>), ClusterError> {
+    let mut releases = BTreeMap::new();
+    for (node, version) in needed_releases(&record.spec, (store, image), store)? {
+        let layer = release::cached(store, &version).ok_or_else(|| RequestError::Key {
             key: "kubernetes.version".to_owned(),
             reason: format!("{version} has not been downloaded; run `stead up {}` first", record.spec.name),
-        })
-    };
-    let release = needed_release(&record.spec, (store, image), store)?.map(from_cache).transpose()?;
+        })?;
+        releases.insert(node, layer);
+    }
     let mut report = |progress| {
         if let Progress::Started { what: text, .. } | Progress::Note { text, .. } = progress {
             events.step(format!("kubernetes ({text})"));
         }
     };
-    let from = record.spec.kubernetes.as_ref().and_then(|kubernetes| kubernetes.from.as_ref());
-    let own = from.map(|path| own::layer(store, &record.base_dir.join(path), &mut report)).transpose();
-    let own = own.map_err(|e| match e.failure_kind() == FailureKind::BadInput {
-        true => RequestError::Key { key: "kubernetes.from".to_owned(), reason: stead_os::chain(&e) }.into(),
-        false => ClusterError::from(e),
-    })?;
-    Ok((release, own))
+    let Some(options) =
+        record.spec.kubernetes.as_ref().filter(|k| k.from.is_some() || !k.cni_plugins.is_empty())
+    else {
+        return Ok((releases, None));
+    };
+    let of_key = |key: String| {
+        move |e: ImageError| match e.failure_kind() == FailureKind::BadInput {
+            true => RequestError::Key { key, reason: stead_os::chain(&e) }.into(),
+            false => ClusterError::from(e),
+        }
+    };
+    let mut plugins = Plugins::default();
+    for (at, path) in options.cni_plugins.iter().enumerate() {
+        plugins.add(&record.base_dir.join(path)).map_err(of_key(format!("kubernetes.cni_plugins[{at}]")))?;
+    }
+    let from = options.from.as_ref().map(|path| record.base_dir.join(path));
+    let own = own::layer(store, from.as_deref(), &plugins, &mut report)
+        .map_err(of_key("kubernetes.from".to_owned()))?;
+    Ok((releases, Some(own)))
 }
 
 fn kubernetes(node: &DesiredNode) -> Option<&KubernetesSpec> {
     node.spec.engine.as_ref()?.kubernetes.as_deref()
 }
 
-/// Sets the cluster's version to that of its first API server, and checks every member's binaries against it.
+/// Sets the version of one cluster to that of its first API server, and checks every member's binaries against it.
 fn check(desired: &mut Desired, record: &Record, events: &Events) -> Result<(), ClusterError> {
+    let name = record.spec.selected();
     let members = desired.nodes.iter().filter_map(|node| Some((node, kubernetes(node)?)));
+    let members = members.filter(|(_, part)| part.cluster.as_ref() == name);
     let members: Vec<_> = members.map(|(node, part)| (node, part, desired.versions(&node.machine))).collect();
     let api = members.first().and_then(|(.., found)| found.get(API_SERVER)?.clone());
+    let has_own_version = |node: &&NodeName| {
+        record
+            .spec
+            .kubernetes
+            .as_ref()
+            .and_then(|options| options.nodes.get(*node))
+            .is_some_and(|own| own.version.is_some())
+    };
     let mut warnings = BTreeSet::new();
     for (node, part, found) in &members {
         if let Some((key, reason)) = problem(part, found, api.as_ref()) {
             let reason = format!("{} (image {}) {reason}", node.machine.name, record.spec.image);
             return Err(RequestError::Key { key: key.to_owned(), reason }.into());
         }
+        let compared = [node, &members[0].0].map(|node| &node.machine.name);
+        if let Some(named) = compared.into_iter().find(has_own_version)
+            && let Some(reason) = api.as_ref().and_then(|api| refused_skew(part.control_plane, found, api))
+        {
+            let reason = format!("on {}, {reason}", node.machine.name);
+            return Err(RequestError::Key { key: format!("kubernetes.nodes.{named}.version"), reason }.into());
+        }
         warnings.extend(api.iter().flat_map(|api| skew(part.control_plane, found, api)));
     }
     warnings.into_iter().for_each(|text| events.warning(text));
-    desired.set_version(api.map(|version| version.to_string()));
+    desired.set_version(name, api.map(|version| version.to_string()));
     Ok(())
 }
 
@@ -178,6 +214,17 @@ fn problem(
         key,
         format!("has kubeadm {kubeadm}, but {name} is {other}; they must have the same minor version"),
     ))
+}
+
+/// Returns why a node cannot have a release of its own beside the first control plane, whose API server is `api`.
+fn refused_skew(is_control_plane: bool, found: &Versions, api: &KubernetesVersion) -> Option<String> {
+    let own = found.get(API_SERVER).and_then(Option::as_ref).filter(|_| is_control_plane);
+    match own.filter(|own| own.minor() != api.minor()) {
+        Some(own) => {
+            Some(format!("{API_SERVER} is {own}, but all control planes need the minor version of {api}"))
+        }
+        None => skew(is_control_plane, found, api).into_iter().next(),
+    }
 }
 
 /// Describes the components whose version is outside Kubernetes' version skew policy. They are not refused, because
@@ -239,6 +286,20 @@ mod tests {
             warnings.iter().map(|text| text.split(" kube-apiserver").next().unwrap().to_owned()).collect()
         };
         assert_eq!(starts(skew(false, &found, &api)), ["kube-proxy v1.38.0-alpha.1 is newer than"]);
+        let of_release = |version| programs(&ALL.map(|name| (name, version)));
+        for (is_control_plane, version, is_refused) in [
+            (false, "1.34.0", false),
+            (false, "1.33.9", true),
+            (false, "1.38.0", true),
+            (true, "1.37.0", false),
+            (true, "1.36.0", true),
+        ] {
+            assert_eq!(
+                refused_skew(is_control_plane, &of_release(version), &api).is_some(),
+                is_refused,
+                "{version}"
+            );
+        }
         assert_eq!(starts(skew(true, &found, &api))[0], "kube-scheduler v1.35.0 is too old for");
     }
 }

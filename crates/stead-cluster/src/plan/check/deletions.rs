@@ -66,10 +66,16 @@ pub(super) fn check_order(plan: &Plan, observed: &Observed) -> Result<(), Flaw> 
         .steps
         .iter()
         .filter(|step| matches!(step.action, Action::Evacuate { .. } | Action::Remove { .. }));
+    let is_unrelated = |removal: &crate::plan::Step, node: &NodeName| {
+        let theirs = removal.action.node().and_then(|removed| observed.cluster_of(removed));
+        observed.cluster_of(node).is_some_and(|own| Some(own) != theirs)
+    };
     for step in &plan.steps {
         if let Action::Stop { node, .. } = &step.action
             && others.contains(node)
-            && !removals.clone().all(|removal| order.before(removal.id, step.id))
+            && !removals
+                .clone()
+                .all(|removal| is_unrelated(removal, node) || order.before(removal.id, step.id))
         {
             return Err(Flaw::StopsBeforeRemovals { step: step.id, node: node.clone() });
         }

@@ -28,7 +28,7 @@ fn cluster(bootstrap: &str, version: &str, builds: [u8; 2]) -> Desired {
         (name.to_owned(), binary)
     };
     let binaries = ["kube-apiserver", "kube-proxy"].into_iter().zip(builds).map(binary).collect();
-    let layer = BinaryLayer { digest: Digest::from_bytes(&[0; 32]), binaries };
+    let layer = BinaryLayer { digest: Digest::from_bytes(&[0; 32]), binaries, plugins: Default::default() };
     for node in &mut desired.nodes {
         node.machine.layers.push(format!("/b/{version}-{builds:?}").into());
         add_to_spec(&mut node.spec, &layer);

@@ -5,6 +5,7 @@ use crate::machine::{Drive, Link, Nic};
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
 use stead_core::{MacAddress, rate_limit::Limits};
+use stead_spec::NicModel;
 use stead_spec::machine::MachineType;
 
 /// A drive's device and the QEMU objects that must be created before it.
@@ -109,14 +110,20 @@ pub(super) fn limits(limits: Limits) -> Map<String, Value> {
 /// Describes the guest side of a NIC.
 pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
     let [id, netdev] = nic_ids(nic.mac);
+    let driver = match nic.model {
+        NicModel::Virtio => "virtio-net-pci",
+        NicModel::E1000 => "e1000",
+        NicModel::E1000e => "e1000e",
+        NicModel::Igb => "igb",
+    };
     // Skip the option ROM, because machines never boot from the network.
     let mut device = json!({
-        "driver": "virtio-net-pci", "id": id, "netdev": netdev, "mac": nic.mac.to_string(), "romfile": "",
+        "driver": driver, "id": id, "netdev": netdev, "mac": nic.mac.to_string(), "romfile": "",
     });
-    if let Some(mtu) = nic.mtu {
+    if let Some(mtu) = nic.mtu.filter(|_| nic.model.is_virtio()) {
         device["host_mtu"] = mtu.into();
     }
-    if let Link::Bridge(_) = nic.link {
+    if matches!(nic.link, Link::Bridge(_)) && nic.model.is_virtio() {
         // Linux runs LACP only on links with a known speed and full duplex. The speed does not limit traffic.
         (device["speed"], device["duplex"]) = (10_000.into(), "full".into());
     }

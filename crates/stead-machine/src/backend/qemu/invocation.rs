@@ -262,7 +262,7 @@ fn translation_cache_mib(vm: &Machine) -> u64 {
 fn netdev(nic: &Nic, netdev_kind: &Netdev, has_vhost: bool) -> String {
     let [_, id] = devices::nic_ids(nic.mac);
     match netdev_kind {
-        Netdev::Tap(fd) if has_vhost => format!("tap,id={id},fd={fd},vhost=on"),
+        Netdev::Tap(fd) if has_vhost && nic.model.is_virtio() => format!("tap,id={id},fd={fd},vhost=on"),
         Netdev::Tap(fd) => format!("tap,id={id},fd={fd}"),
         Netdev::Connected(fd) => format!("stream,id={id},server=off,addr.type=fd,addr.str={fd}"),
         Netdev::Listen(socket) => format!("stream,id={id},server=on,addr.type=unix,addr.path={socket}"),

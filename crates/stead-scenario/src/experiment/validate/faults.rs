@@ -47,6 +47,7 @@ impl Experiment {
 
     fn check_fault(&self, rule: &Rule, located: &Located, has_targets: bool) -> Checked {
         let mut targets = Targets::new(&self.cluster.spec, &self.topology);
+        targets.selected.clone_from(&self.scenario.select);
         targets.set_backends(|node| self.survey.get()?.backends.get(node).copied());
         if let Action::Nodes { nodes, effect: NodeEffect::PowerCut { .. } | NodeEffect::Lose } = &rule.action
         {

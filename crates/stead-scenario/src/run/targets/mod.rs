@@ -88,7 +88,7 @@ async fn locate(
 }
 
 fn on_control_planes(experiment: &Experiment, script: &str) -> Vec<Command> {
-    let kubernetes = experiment.cluster.spec.kubernetes.as_ref();
+    let kubernetes = experiment.tested.kubernetes.as_ref();
     let count = kubernetes.and_then(|settings| settings.control_planes).unwrap_or(1);
     let control_planes = experiment.members().into_iter().take(count as usize);
     control_planes.map(|node| Command { run: script.to_owned(), node: Some(node) }).collect()

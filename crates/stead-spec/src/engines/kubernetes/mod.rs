@@ -36,6 +36,9 @@ pub const DEFAULT_DOMAIN: &str = "cluster.local";
 pub struct KubernetesSpec {
     /// Whether the node is a control plane node. A control plane node also runs pods, unless it is tainted.
     pub control_plane: bool,
+    /// The node's cluster, in a lab with several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<stead_core::NodeName>,
     /// How the components are started.
     #[serde(default)]
     pub bootstrap: Bootstrap,

@@ -159,10 +159,34 @@ pub struct WireFaults {
 #[serde(rename_all = "lowercase")]
 pub enum Process {
     Service(String),
-    /// `NAMESPACE/NAME`.
+    /// `NAMESPACE/NAME`, or `CLUSTER:NAMESPACE/NAME` in a lab with several clusters.
     Pod(String),
     /// `NAME`, or `PROJECT/NAME` outside the default project.
     Instance(String),
+}
+
+impl Process {
+    /// Returns the cluster that a pod's name starts with.
+    pub fn cluster(&self) -> Option<&str> {
+        let Self::Pod(name) = self else { return None };
+        name.split_once(':').map(|(cluster, _)| cluster)
+    }
+
+    /// Adds a cluster to the name of a pod.
+    pub fn in_cluster(&self, cluster: &NodeName) -> Self {
+        match self.without_cluster() {
+            Self::Pod(name) => Self::Pod(format!("{cluster}:{name}")),
+            other => other,
+        }
+    }
+
+    /// Returns the process as its node knows it.
+    pub fn without_cluster(&self) -> Self {
+        match self {
+            Self::Pod(name) if let Some((_, name)) = name.split_once(':') => Self::Pod(name.to_owned()),
+            other => other.clone(),
+        }
+    }
 }
 
 /// What happens at a [`Moment`].

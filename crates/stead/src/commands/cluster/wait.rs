@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    naming::Select,
     progress,
 };
 use clap::Args;
@@ -25,6 +26,8 @@ pub struct Wait {
     /// How long to wait. With 0s, the command checks once.
     #[arg(long, value_name = "TIME", default_value = "5min")]
     timeout: Time,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -36,10 +39,10 @@ impl Run for Wait {
     const NEEDS_SESSION: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
-        let Self { cluster, timeout, json } = self;
+        let Self { cluster, timeout, select, json } = self;
         let began = Instant::now();
         app.block_on(progress::show(app, async |events| {
-            Ok(ready::wait(&app.host, &cluster, Duration::from_micros(timeout.0), events).await?)
+            Ok(ready::wait(&select.host(app), &cluster, Duration::from_micros(timeout.0), events).await?)
         }))?;
         let seconds = began.elapsed().as_secs_f64();
         let result = serde_json::json!({ "cluster": cluster, "seconds": seconds });

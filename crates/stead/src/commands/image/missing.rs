@@ -35,13 +35,17 @@ pub fn ensure_release(app: &App, spec: &ClusterSpec) -> Result<()> {
     if would_fetch(app, &spec.image) {
         return Ok(());
     }
-    let Some(version) = stead_cluster::preflight::missing_release(&app.host, spec)? else { return Ok(()) };
+    let missing = stead_cluster::preflight::missing_releases(&app.host, spec)?;
+    missing.iter().try_for_each(|version| download_release(app, version))
+}
+
+fn download_release(app: &App, version: &stead_spec::programs::kubernetes::KubernetesVersion) -> Result<()> {
     let mirror = mirror(app)?;
     let store = app.host.store()?;
     let started = Instant::now();
     app.output.print_err(format_args!("downloading Kubernetes {version} from {mirror}"));
     build::with_spinner(app, |show| {
-        release::fetch(&store, &version, &mirror, &mut |progress| match progress {
+        release::fetch(&store, version, &mirror, &mut |progress| match progress {
             // Without a terminal, print each file and each retry, but not the sizes.
             Progress::Note { text, .. }
                 if !app.context.terminals.stderr && !text.contains(": downloaded ") =>

@@ -4,6 +4,7 @@ use crate::{
     catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
+    naming::Select,
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
@@ -20,6 +21,8 @@ pub struct Backup {
     /// The backup file to create.
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
+    #[command(flatten)]
+    select: Select,
 }
 
 impl Run for Backup {
@@ -30,7 +33,8 @@ impl Run for Backup {
 
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
-        let bytes = app.block_on(async { Ok(backup::save(&app.host, &self.cluster, &file).await?) })?;
+        let bytes =
+            app.block_on(async { Ok(backup::save(&self.select.host(app), &self.cluster, &file).await?) })?;
         let mib = bytes as f64 / f64::from(1 << 20);
         app.output.print(format!(
             "{}: saved a backup of cluster {} ({mib:.1} MiB)\n",

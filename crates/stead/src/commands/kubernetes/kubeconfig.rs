@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
+    naming::Select,
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
@@ -20,6 +21,8 @@ pub struct Kubeconfig {
     /// ~/.kube/config]
     #[arg(long, value_name = "FILE", num_args = 0..=1, require_equals = true, value_hint = ValueHint::FilePath)]
     merge: Option<Option<PathBuf>>,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -41,12 +44,13 @@ impl Run for Kubeconfig {
                 Some(app.context.absolute(&home.join(".kube/config")))
             }
         };
-        let config = app.block_on(async { Ok(client_env::kubeconfig(&app.host, &self.cluster).await?) })?;
+        let config =
+            app.block_on(async { Ok(client_env::kubeconfig(&self.select.host(app), &self.cluster).await?) })?;
         match file {
             None => app.output.result(self.json, &config, kubeconfig::to_yaml(&config)?)?,
             Some(file) => {
                 kubeconfig::merge(&config, &file)?;
-                let context = kubeconfig::context_name(&self.cluster);
+                let context = config["current-context"].as_str().unwrap_or_default();
                 app.output.print_err(format_args!("{}: switched to context {context}", file.display()));
                 let merged = serde_json::json!({ "file": file.to_string_lossy(), "context": context });
                 app.output.result(self.json, &merged, "")?;

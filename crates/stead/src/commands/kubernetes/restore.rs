@@ -3,8 +3,8 @@
 use crate::{
     catalogue::Operand,
     cli::{App, Exit, Run},
-    commands::up,
     error::{Error, Result},
+    naming::Select,
     progress,
 };
 use clap::{Args, ValueHint};
@@ -27,6 +27,8 @@ pub struct Restore {
     /// Check the file and the cluster, and print what would be replaced, without changing anything.
     #[arg(long, conflicts_with = "json")]
     dry_run: bool,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -40,9 +42,10 @@ impl Run for Restore {
 
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
+        let host = self.select.host(app);
         app.block_on(async {
             if self.dry_run {
-                let (_, first, others) = backup::check_restore(&Cluster::inspect(&app.host, &self.cluster)?, &file).await?;
+                let (_, first, others) = backup::check_restore(&Cluster::inspect(&host, &self.cluster)?, &file).await?;
                 let rejoins: String = others.iter().map(|other| format!("{} would rejoin\n", other.node())).collect();
                 app.output.print(format!(
                     "{} would be reset to the backup, which discards all later changes to the cluster's objects\n{rejoins}",
@@ -50,7 +53,7 @@ impl Run for Restore {
                 ))?;
                 return Ok(Exit::SUCCESS);
             }
-            let cluster = up::open(app, &self.cluster).await?;
+            let cluster = progress::show(app, async |events| Cluster::open(&host, &self.cluster, events).await).await?;
             let (events, display) = progress::start(app);
             let result = tokio::select! {
                 result = backup::restore(&cluster, &file, &events) => result.map_err(Error::from),

@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    naming::Select,
 };
 use clap::Args;
 use stead_cluster::access::token;
@@ -16,6 +17,8 @@ use stead_core::ClusterName;
 pub struct Token {
     /// Cluster name or cluster file.
     cluster: ClusterName,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -27,7 +30,8 @@ impl Run for Token {
     const NEEDS_SESSION: bool = true;
 
     fn run(self, app: &App) -> Result<Exit> {
-        let command = app.block_on(async { Ok(token::join_command(&app.host, &self.cluster).await?) })?;
+        let command =
+            app.block_on(async { Ok(token::join_command(&self.select.host(app), &self.cluster).await?) })?;
         app.output.result(self.json, &serde_json::json!({ "command": command }), format!("{command}\n"))?;
         Ok(Exit::SUCCESS)
     }

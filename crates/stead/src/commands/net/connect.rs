@@ -4,6 +4,7 @@ use crate::{
     catalogue::Operand,
     cli::{App, Exit, Run},
     error::{Error, Result},
+    naming::Select,
     output,
 };
 use clap::Args;
@@ -45,6 +46,8 @@ pub struct Connect {
     /// How long a connection may wait for an answer before it counts as failed or broken.
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = parse_time)]
     timeout: u64,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -66,7 +69,7 @@ impl Run for Connect {
         }
         let summary = app.block_on(async {
             let from = remote::require_node(&app.host, &self.cluster, &self.from)?;
-            let endpoint = self.to.resolve(&app.host, &self.cluster, &from, self.udp).await?;
+            let endpoint = self.to.resolve(&self.select.host(app), &self.cluster, &from, self.udp).await?;
             let mode = self.hold.map_or(Mode::Count { count }, |for_us| Mode::Hold { count, for_us });
             let request =
                 Request { to: endpoint.socket_address()?, udp: endpoint.udp, timeout_us: self.timeout, mode };

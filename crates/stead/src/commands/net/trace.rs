@@ -4,6 +4,7 @@ use crate::{
     catalogue::Operand,
     cli::{App, Exit, Run},
     error::Result,
+    naming::Select,
 };
 use clap::Args;
 use std::time::Duration;
@@ -39,6 +40,8 @@ pub struct Trace {
     /// How long to wait for more packets before counting the missing ones as lost.
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_time)]
     wait: u64,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -59,7 +62,8 @@ impl Run for Trace {
             connections: self.connections,
             quiet,
         };
-        let paths = app.block_on(async { Ok(lab::trace(&app.host, &self.cluster, &trace).await?) })?;
+        let paths =
+            app.block_on(async { Ok(lab::trace(&self.select.host(app), &self.cluster, &trace).await?) })?;
         let unsent = self.connections.saturating_sub(paths.iter().map(|path| path.connections).sum());
         let works =
             |path: &TracedPath| path.arrives && path.reply.is_none_or(|reply| reply == Reply::Accepted);

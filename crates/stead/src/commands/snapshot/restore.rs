@@ -5,6 +5,7 @@ use crate::{
     cli::{App, Exit, Run},
     commands::up,
     error::{Error, Result},
+    naming::Select,
     progress,
 };
 use clap::Args;
@@ -21,7 +22,7 @@ use stead_operations::snapshot::{Action, Existing, Keys, Restoration, SnapshotNa
 ///
 /// The cluster must be the one that the snapshot was taken of, or one that was created from a snapshot of that
 /// cluster. If it does not exist, it is created. A copy gets new keys, unless the snapshot has memory or its cluster
-/// uses `bootstrap: kubeadm` or etcd's `wal-dir`.
+/// uses `bootstrap: kubeadm` or etcd's `wal-dir`. With --select, only the disks of that Kubernetes cluster are replaced.
 #[derive(Debug, Args)]
 pub struct Restore {
     /// Cluster name or cluster file.
@@ -37,6 +38,8 @@ pub struct Restore {
     /// Print what would be deleted, without changing anything.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    select: Select,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -53,7 +56,8 @@ impl Run for Restore {
             if self.dry_run {
                 return self.print_plan(app).await;
             }
-            let locked = lock(app, &self.cluster).await?;
+            let cluster = Cluster::inspect(&self.select.host(app), &self.cluster)?;
+            let locked = progress::show(app, async |events| cluster.lock(events).await).await?;
             match start(app, &self.snapshot, &locked, Existing::Reset, self.keys()).await? {
                 Some(report) => up::finish(app, &self.cluster, &report, self.json).await,
                 None => Ok(up::INTERRUPTED),
@@ -69,8 +73,14 @@ impl Restore {
 
     async fn print_plan(&self, app: &App) -> Result<Exit> {
         let Self { cluster, snapshot, .. } = self;
-        let plan =
-            plan(app, snapshot, &Cluster::inspect(&app.host, cluster)?, Existing::Reset, self.keys()).await?;
+        let plan = plan(
+            app,
+            snapshot,
+            &Cluster::inspect(&self.select.host(app), cluster)?,
+            Existing::Reset,
+            self.keys(),
+        )
+        .await?;
         if self.json {
             app.output.json(&serde_json::json!({
                 "action": plan.action,

@@ -53,6 +53,8 @@ impl Sandbox {
             members: Default::default(),
             leaving: Default::default(),
             restoring: None,
+            resetting: None,
+            restoring_cluster: None,
             stopped: false,
             machine_resources: false,
             default_disks: false,

@@ -22,16 +22,24 @@ pub struct Kube {
 impl Kube {
     /// Sets up kubectl for a running cluster.
     pub fn new(w: &World, cluster: &'static str) -> Self {
-        let (config, dir) = (w.state.join(format!("kubeconfig-{cluster}")), w.state.join("bin"));
-        fs::write(&config, w.ok(&["kubernetes", "kubeconfig", cluster])).unwrap();
+        Self::with_options(w, cluster, "node1", &[])
+    }
+
+    /// Like [`Self::new`], for one cluster of a lab.
+    pub fn selected(w: &World, lab: &'static str, name: &str) -> Self {
+        Self::with_options(w, lab, &format!("{name}1"), &["--select", name])
+    }
+
+    fn with_options(w: &World, cluster: &'static str, node: &str, options: &[&str]) -> Self {
+        let config = w.state.join(format!("kubeconfig-{cluster}{}", options.concat()));
+        let dir = w.state.join(format!("bin{}", options.concat()));
+        fs::write(&config, w.ok(&[&["kubernetes", "kubeconfig", cluster], options].concat())).unwrap();
         fs::create_dir_all(&dir).unwrap();
         // kubectl is a multi-call binary, so the file name matters.
         let kubectl = dir.join("kubectl");
         let copy = fs::File::create(&kubectl).unwrap();
-        let cat = w
-            .command(&["exec", "-T", cluster, "node1", "--", "cat", "/usr/bin/kubectl"])
-            .stdout(copy)
-            .status();
+        let cat =
+            w.command(&["exec", "-T", cluster, node, "--", "cat", "/usr/bin/kubectl"]).stdout(copy).status();
         assert!(cat.unwrap().success());
         Command::new("chmod").arg("755").arg(&kubectl).status().unwrap();
         Self { cluster, config, kubectl }

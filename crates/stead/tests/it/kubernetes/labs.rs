@@ -6,26 +6,29 @@ use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, net::SocketAddr, path::Path, time::Duration};
 use stead_testkit::{parts::Parts, stead_test, wait::within};
 
-/// Starts an example under the name `lab`, with further lines for its `kubernetes` section.
-fn up(w: &World, example: &str, lab: &'static str, more: &str) -> Kube {
+/// Returns the text of an example under the name `lab`.
+pub(super) fn example(name: &str, lab: &str) -> String {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/labs/kubernetes");
-    let text = fs::read_to_string(dir.join(format!("{example}.yaml"))).unwrap();
-    let text = text
-        .replace(&format!("name: {example}\n"), &format!("name: {lab}\nmachine: {{backend: namespace}}\n"))
-        .replace("manifests/", &format!("{}/manifests/", dir.display()));
-    w.ok(&["up", &w.file(lab, &(text + more))]);
+    let text = fs::read_to_string(dir.join(format!("{name}.yaml"))).unwrap();
+    text.replace(&format!("name: {name}\n"), &format!("name: {lab}\nmachine: {{backend: namespace}}\n"))
+        .replace("manifests/", &format!("{}/manifests/", dir.display()))
+}
+
+/// Starts an example under the name `lab`, with further lines for its `kubernetes` section.
+fn up(w: &World, name: &str, lab: &'static str, more: &str) -> Kube {
+    w.ok(&["up", &w.file(lab, &(example(name, lab) + more))]);
     w.ok(&["cluster", "wait", lab]);
     Kube::new(w, lab)
 }
 
-fn connect(w: &World, lab: &str, arguments: &[&str]) -> Value {
+pub(super) fn connect(w: &World, lab: &str, arguments: &[&str]) -> Value {
     let said = w.stead(&[&["net", "connect", lab, "--json"], arguments].concat());
     serde_json::from_str(&said.stdout).unwrap_or_else(|_| panic!("{said:?}"))
 }
 
 /// Waits until all connections are answered, by this many backends. Returns the source addresses that those saw.
 #[track_caller]
-fn await_backends(w: &World, lab: &str, arguments: &[&str], count: usize) -> BTreeSet<String> {
+pub(super) fn await_backends(w: &World, lab: &str, arguments: &[&str], count: usize) -> BTreeSet<String> {
     let mut last = Value::Null;
     eventually(&format!("{count} backends answer {arguments:?}"), || {
         last = connect(w, lab, arguments);
@@ -36,7 +39,7 @@ fn await_backends(w: &World, lab: &str, arguments: &[&str], count: usize) -> BTr
 }
 
 /// Returns the name and the addresses of the pod of `web` on a node.
-fn pod_on(kube: &Kube, node: &str) -> (String, Vec<String>) {
+pub(super) fn pod_on(kube: &Kube, node: &str) -> (String, Vec<String>) {
     let pod = &kube.json(&["get", "pods", "--field-selector", &format!("spec.nodeName={node}")])["items"][0];
     let addresses =
         pod["status"]["podIPs"].as_array().unwrap().iter().map(|ip| ip["ip"].as_str().unwrap().to_owned());

@@ -1,6 +1,7 @@
 //! Tests of real Kubernetes clusters on namespace nodes, driven by kubectl with the kubeconfig from `stead`.
 
 pub mod client;
+mod clusters;
 mod crio;
 mod faults;
 mod health;
@@ -8,6 +9,7 @@ mod labs;
 mod node;
 mod operators;
 mod outages;
+mod plugins;
 mod pods;
 mod registries;
 mod restore;

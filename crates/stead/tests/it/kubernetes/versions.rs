@@ -25,7 +25,7 @@ use stead_testkit::{
 const RELEASES: &str = "/opt/stead-test/kubernetes";
 
 /// Returns the directory of a minor version's binaries, and their full version.
-fn release(minor: &str) -> (PathBuf, String) {
+pub(super) fn release(minor: &str) -> (PathBuf, String) {
     let root = env::var_os("STEAD_TEST_KUBERNETES").map_or(RELEASES.into(), PathBuf::from);
     let dir = root.join(minor).join("bin");
     let Ok(output) = Command::new(dir.join("kubeadm")).args(["version", "--output=short"]).output() else {
@@ -35,7 +35,7 @@ fn release(minor: &str) -> (PathBuf, String) {
 }
 
 /// Serves releases in the layout of upstream's download server, and returns the base URL.
-fn mirror(releases: Vec<(PathBuf, String)>) -> String {
+pub(super) fn mirror(releases: Vec<(PathBuf, String)>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let respond = move |mut stream: TcpStream| -> io::Result<()> {
@@ -58,8 +58,8 @@ fn mirror(releases: Vec<(PathBuf, String)>) -> String {
 }
 
 /// Returns a world with a store of its own, so that the host's store never caches these binaries as a release.
-fn world() -> World {
-    let w = World::new(&[IMAGE]);
+pub(super) fn world(images: &[&str]) -> World {
+    let w = World::new(images);
     let store = w.state.join("images");
     let shared = fs::canonicalize(&store).unwrap();
     fs::remove_file(&store).unwrap();
@@ -70,13 +70,13 @@ fn world() -> World {
     w
 }
 
-fn up(w: &World, mirror: &str, args: &[&str]) -> CommandOutput {
+pub(super) fn up(w: &World, mirror: &str, args: &[&str]) -> CommandOutput {
     let mut command = w.command(&[&["up"], args].concat());
     decode_output(command.env("STEAD_KUBERNETES_MIRROR", mirror).env("no_proxy", "*").output().unwrap())
 }
 
 #[track_caller]
-fn expect(output: CommandOutput, code: i32, text: &str) {
+pub(super) fn expect(output: CommandOutput, code: i32, text: &str) {
     let all = format!("{}{}", output.stdout, output.stderr);
     assert!(
         output.code == code && all.contains(text),
@@ -99,7 +99,7 @@ fn versions(w: &World, cluster: &str) -> Vec<String> {
 
 #[stead_test(engine, programs("curl", "docker-registry", "zstd"), uses(Kubernetes), long)]
 fn a_missing_image_is_downloaded_and_compiled_only_if_that_fails() {
-    let (w, c) = (world(), "t-download");
+    let (w, c) = (world(&[IMAGE]), "t-download");
     let shown = serde_json::from_str(&w.stead(&["image", "show", IMAGE, "--json"]).stdout).unwrap();
     let upstream = Upstream::start(w.command(&[]).get_program().as_ref(), &shown);
     let create = || {
@@ -140,7 +140,7 @@ fn a_missing_image_is_downloaded_and_compiled_only_if_that_fails() {
 #[stead_test(engine, programs("curl"), uses(Kubernetes), long)]
 fn a_release_is_downloaded_and_upgraded_to_the_next_minor_version() {
     let (old, new) = (release("1.33"), release("1.34"));
-    let (w, c, url) = (world(), "t-version", mirror(vec![old.clone(), new.clone()]));
+    let (w, c, url) = (world(&[IMAGE]), "t-version", mirror(vec![old.clone(), new.clone()]));
     // A mirror without any release proves that nothing is downloaded.
     let empty = mirror(Vec::new());
     let file = |keys: &str| {
@@ -176,7 +176,7 @@ fn a_release_is_downloaded_and_upgraded_to_the_next_minor_version() {
 #[stead_test(engine, uses(Kubernetes), long)]
 fn kubeadm_bootstraps_another_version_from_a_directory() {
     let (dir, version) = release("1.34");
-    let (w, c, empty) = (world(), "t-version-kubeadm", mirror(Vec::new()));
+    let (w, c, empty) = (world(&[IMAGE]), "t-version-kubeadm", mirror(Vec::new()));
     let file = |from: &Path| {
         let keys = format!("kubernetes: {{bootstrap: kubeadm, from: {}}}", from.display());
         w.file(c, &format!("name: {c}\nimage: {IMAGE}\nnodes: 2\n{DATA}\n{keys}\n"))
@@ -220,7 +220,7 @@ fn write_checkout(dir: &Path, minor: &str, proxy_text: &str) {
 
 #[stead_test(engine, programs("go"), uses(Kubernetes), long)]
 fn a_changed_component_is_replaced_without_restarting_the_nodes() {
-    let (w, c, empty) = (world(), "t-version-own", mirror(Vec::new()));
+    let (w, c, empty) = (world(&[IMAGE]), "t-version-own", mirror(Vec::new()));
     let image = stead_image::Store::open(&w.state.join("images"))
         .unwrap()
         .manifest(&IMAGE.parse().unwrap())
