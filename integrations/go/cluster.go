@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -21,6 +23,19 @@ type Cluster struct {
 	Name string
 	// Program is the path of the stead command. The default is $STEAD, or else "stead".
 	Program string
+	// selected is one of the lab's Kubernetes clusters, or empty.
+	selected string
+}
+
+// selecting lists the commands that have the option --select.
+var selecting = []string{
+	"cluster wait", "env", "fault", "heal", "kubernetes kubeconfig", "kubernetes restore", "kubernetes token",
+	"net connect", "net trace", "snapshot restore", "status",
+}
+
+// Select returns one of the Kubernetes clusters of this lab.
+func (c *Cluster) Select(name string) *Cluster {
+	return &Cluster{Name: c.Name, Program: c.Program, selected: name}
 }
 
 // run returns a command's standard output. The error has its standard error.
@@ -61,6 +76,9 @@ func (c *Cluster) Command(ctx context.Context, arguments ...string) ([]byte, err
 // command's JSON into result, unless that is nil.
 func (c *Cluster) Stead(ctx context.Context, result any, command string, arguments ...string) error {
 	words := append(strings.Fields(command), c.Name, "--json")
+	if c.selected != "" && slices.Contains(selecting, command) {
+		words = append(words, "--select", c.selected)
+	}
 	stdout, err := c.Command(ctx, append(words, arguments...)...)
 	if err != nil || result == nil {
 		return err
@@ -83,7 +101,7 @@ func (c *Cluster) Environment(ctx context.Context) (map[string]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		options = []string{"--dir", directory}
+		options = []string{"--dir", filepath.Join(directory, c.selected)}
 	}
 	err := c.Stead(ctx, &result, "env", options...)
 	return result.Environment, err

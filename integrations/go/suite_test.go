@@ -56,6 +56,10 @@ func TestEachTestStartsFromTheSetUp(t *testing.T) {
 			if err != nil || state != "installed\n" {
 				t.Fatal(state, err)
 			}
+			err = cluster.Select("east").Wait(t.Context(), "--timeout", "0s")
+			if err == nil || !strings.Contains(err.Error(), "no Kubernetes cluster east") {
+				t.Fatal(err)
+			}
 		})
 	}
 }

@@ -20,6 +20,20 @@ import pytest
 
 # Stead itself does not read these.
 _OWN_VARIABLES = ("STEAD_SUDO", "STEAD_KEEP_FAILED")
+# The commands that have the option --select.
+_SELECTING = (
+    "cluster wait",
+    "env",
+    "fault",
+    "heal",
+    "kubernetes kubeconfig",
+    "kubernetes restore",
+    "kubernetes token",
+    "net connect",
+    "net trace",
+    "snapshot restore",
+    "status",
+)
 
 
 class SteadError(Exception):
@@ -60,11 +74,20 @@ def _stead(*arguments: str) -> str:
 class Cluster:
     def __init__(self, name: str) -> None:
         self.name = name
+        self._selected: str | None = None
+        self._selections: dict[str, Cluster] = {}
         self._client_files: tempfile.TemporaryDirectory[str] | None = None
+
+    def select(self, name: str) -> "Cluster":
+        """Returns one of the Kubernetes clusters of this lab."""
+        selection = self._selections.setdefault(name, Cluster(self.name))
+        selection._selected = name
+        return selection
 
     def stead(self, command: str, *arguments: str) -> Any:
         """Runs a command, such as "snapshot create", on this cluster, and returns its JSON."""
-        return json.loads(_stead(*command.split(), self.name, "--json", *arguments))
+        select = ["--select", self._selected] if self._selected and command in _SELECTING else []
+        return json.loads(_stead(*command.split(), self.name, "--json", *select, *arguments))
 
     def exec(self, node: str, *command: str) -> str:
         """Runs a command on a node, and returns its standard output."""
@@ -79,6 +102,11 @@ class Cluster:
 
     def _delete(self) -> None:
         self.stead("down", "--if-exists", "--volumes")
+        self._remove_client_files()
+
+    def _remove_client_files(self) -> None:
+        for selection in self._selections.values():
+            selection._remove_client_files()
         if self._client_files:
             self._client_files.cleanup()
             self._client_files = None

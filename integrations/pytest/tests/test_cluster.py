@@ -15,6 +15,9 @@ def test_that_fails(stead):
 def test_each_test_starts_from_the_set_up(stead, attempt):
     assert stead.exec("node1", "cat", "/root/state") == "installed\n"
     assert "faults" not in stead.stead("status")
+    assert stead.select("east").exec("node1", "hostname") == "node1\n"
+    with pytest.raises(SteadError, match="no Kubernetes cluster east"):
+        stead.select("east").wait("0s")
     stead.exec("node1", "sh", "-c", "echo changed >>/root/state")
     stead.fault("--partition", "node1")
 

@@ -6,10 +6,10 @@ use super::{
     labs::{await_backends, connect, example, pod_on},
     versions::{expect, mirror, release, up, world},
 };
-use crate::common::{World, eventually};
+use crate::common::{World, decode_output, eventually};
 use serde_json::{Value, json};
-use std::{fs, net::SocketAddr};
-use stead_testkit::{parts::Parts, stead_test};
+use std::{fs, net::SocketAddr, process::Command};
+use stead_testkit::{binaries, parts::Parts, released::checkout, stead_test};
 
 /// A pod that has kubectl, and the kubeconfig in the Secret `other`.
 const CONTROLLER: &str = r#"
@@ -142,7 +142,7 @@ fn flat_lab(name: &str, nodes: &str, clusters: &str) -> String {
     )
 }
 
-#[stead_test(engine, uses(Kubernetes), long)]
+#[stead_test(engine, programs("pytest-3"), uses(Kubernetes), long)]
 fn one_cluster_of_a_lab_is_added_scaled_and_reset() {
     const LAB: &str = "t-pair";
     const COPY: &str = "t-pair-copy";
@@ -160,6 +160,20 @@ fn one_cluster_of_a_lab_is_added_scaled_and_reset() {
         assert_eq!(boot_ids(&w, LAB, "west"), first_boots);
         let without = w.file("without", &flat_lab(LAB, "west: 1", "west: {}"));
         expect(w.stead(&["up", &without]), 2, "cluster east cannot be removed");
+    });
+    parts.run("the pytest plugin selects one cluster", || {
+        let program = "import sys, pytest_stead\n\
+                       print(pytest_stead.Cluster(sys.argv[1]).select('west').run(*sys.argv[2:]), end='')";
+        let mut python = Command::new("/usr/bin/python3");
+        python
+            .args(["-B", "-c", program, LAB])
+            .arg(west.command(&[]).get_program())
+            .args(["get", "nodes", "-o=name"]);
+        python.env("PYTHONPATH", checkout().join("integrations/pytest"));
+        let said = decode_output(
+            python.env("STEAD", binaries::stead()).env("STEAD_STATE_DIR", &w.state).output().unwrap(),
+        );
+        assert_eq!(said.stdout, "node/west1\n", "{said:?}");
     });
     parts.run("a snapshot resets one cluster", || {
         w.ok(&["snapshot", "create", LAB, "clean"]);
