@@ -118,6 +118,13 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::kubernetes::run,
     },
     Benchmark {
+        name: "labs",
+        description: "a lab with routers, two clusters in one lab, a rebuilt CNI plugin, and net connect",
+        needs: &[Root, Programs(&["wrk"]), Memory(4)],
+        peer: None,
+        run: rows::labs::run,
+    },
+    Benchmark {
         name: "peer",
         description: "three Kubernetes nodes, against kind",
         needs: &[Root, Programs(&["kind"]), Memory(4)],

@@ -7,7 +7,7 @@ use super::{
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::{
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -61,6 +61,14 @@ impl Bench {
                 Ok(PathBuf::from(path.with_context(|| format!("{name} has no path"))?))
             })
             .collect()
+    }
+
+    /// Returns the process ID of a namespace node's PID 1.
+    pub fn machine_pid(&self, cluster: &str, node: &str) -> Result<u64> {
+        let state_dir = env::var("STEAD_STATE_DIR").unwrap_or_else(|_| "/var/lib/stead".to_owned());
+        let state = fs::read(format!("{state_dir}/clusters/{cluster}/nodes/{node}/state.json"));
+        let state: Value = serde_json::from_slice(&state.context("cannot read the node's state")?)?;
+        state["machine_pid"].as_u64().with_context(|| format!("{node} is not running"))
     }
 
     /// Writes a cluster file without starting the cluster, and takes down any leftover cluster with the same name.

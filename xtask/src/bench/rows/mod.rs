@@ -4,6 +4,7 @@ pub mod cold_build;
 pub mod first_cluster;
 pub mod first_kubernetes;
 pub mod kubernetes;
+pub mod labs;
 pub mod memory;
 pub mod moves;
 pub mod overlay;

@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use std::{
     cell::Cell,
-    env,
     fs::{self, File},
     process::Command,
 };
@@ -52,10 +51,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     )?;
     on_node("incus profile set default user.stead.drop-links-and-acls=true")?;
     let btrfs = measure(bench, &cluster, "default", &["--cluster", NAME])?;
-    let state_dir = env::var("STEAD_STATE_DIR").unwrap_or_else(|_| "/var/lib/stead".to_owned());
-    let state = fs::read(format!("{state_dir}/clusters/{NAME}/nodes/node1/state.json"));
-    let state: Value = serde_json::from_slice(&state.context("cannot read the node's state")?)?;
-    let socket = format!("/proc/{}/root/var/lib/incus/unix.socket", state["machine_pid"]);
+    let socket = format!("/proc/{}/root/var/lib/incus/unix.socket", bench.machine_pid(NAME, "node1")?);
     let dir = measure(bench, &cluster, "plain", &["--socket", &socket])?;
     Ok(vec![
         Row::against(
