@@ -203,11 +203,13 @@ fn check_remote(
 /// Checks that every role exists, and that a role has its own image only if its nodes do not join the engine's cluster.
 fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
     if let Nodes::List(nodes) = &spec.nodes {
+        let clusters = spec.cluster_names();
+        let named = spec.roles.keys().chain(clusters.iter().filter(|name| !spec.roles.contains_key(*name)));
+        let known = Vec::from_iter([NODE, ROUTER, TESTER].into_iter().chain(named.map(|role| role.as_str())));
         for (i, node) in nodes.iter().enumerate() {
             let Some(role) = &node.role else { continue };
-            if ![NODE, ROUTER, TESTER].contains(&role.as_str()) && !spec.roles.contains_key(role) {
-                let known: Vec<&str> = spec.roles.keys().map(|role| role.as_str()).collect();
-                let known = [&[NODE, ROUTER, TESTER][..], &known[..]].concat().join(", ");
+            if !known.contains(&role.as_str()) {
+                let known = known.join(", ");
                 return Err(KeyError::new(
                     format!("nodes[{i}].role"),
                     format!("unknown role {role}, expected one of {known}"),

@@ -202,6 +202,11 @@ impl ClusterSpec {
             }
         }
         self.check_members()?;
+        for (name, own) in self.clusters() {
+            if let Some(at) = own.manifests.iter().position(String::is_empty) {
+                return fail(&format!("clusters.{name}.manifests[{at}]"), "the path is empty".to_owned());
+            }
+        }
         let mut taken = Taken { ranges: network_ranges(self), moving: Vec::new() };
         let clusters = self.split();
         for cluster in &clusters {
@@ -407,6 +412,17 @@ mod tests {
     }
 
     #[test]
+    fn a_listed_node_can_have_the_role_of_a_cluster() {
+        let yaml = "name: lab\nimage: x\nnodes: [{name: a, role: east}, {name: b}]\n\
+                    kubernetes: {clusters: {east: {}, rest: {roles: [node]}}}";
+        let specs = ClusterSpec::from_yaml("lab.yaml", yaml).unwrap().kubernetes_nodes().unwrap();
+        assert_eq!(
+            Vec::from_iter(specs.iter().flat_map(|spec| &spec.cluster).map(NodeName::as_str)),
+            ["east", "rest"]
+        );
+    }
+
+    #[test]
     fn another_cluster_moves_no_range() {
         let first = create("west: 1", "west: {}", None);
         let both = create("west: 1, east: 1", "east: {}, west: {}", Some(&first));
@@ -442,6 +458,7 @@ mod tests {
                 "7: kubernetes.clusters.b.control_planes: 3 control planes require",
             ),
             (clusters("roles: [a, b]", ""), "7: kubernetes.clusters.b: the role b is already in cluster a"),
+            (clusters("", "manifests: ['']"), "7: kubernetes.clusters.b.manifests[0]: the path is empty"),
             (clusters("roles: [c]", ""), "6: kubernetes.clusters.a.roles: no node has the role c"),
             (
                 clusters("roles: [a, tester]", ""),

@@ -131,8 +131,8 @@ impl MemberSteps {
         Ok(())
     }
 
-    /// Fails if any removal from the cluster of `through` would lose data. No member may have been able to answer when the plan was made, and
-    /// a refusal must come before the first removal.
+    /// Fails if any removal from the cluster of `through` would lose data. No member may have been able to answer when the plan
+    /// was made, and a refusal must come before the first removal.
     async fn check_removals(&self, through: Peer<'_>) -> Result<(), StepError> {
         let NodeSteps { cluster, desired, .. } = &self.nodes;
         let mut unchecked = self.unchecked.lock().await;

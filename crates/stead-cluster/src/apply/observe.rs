@@ -226,7 +226,10 @@ async fn obstacle(
         return answer;
     }
     // A new cluster has no removal step. New members join before that step, and its refusal could not undo that.
-    let is_new_member = |action: &Action| matches!(action, Action::Join { node, .. } if !observed.members.contains(node) && is_peer(&node));
+    let is_new_member = |action: &Action| match action {
+        Action::Join { node: joining, .. } => !observed.members.contains(joining) && is_peer(&joining),
+        _ => false,
+    };
     let is_too_late = through.is_none() && plan.steps.iter().any(|step| is_new_member(&step.action));
     ((plan.is_in_new_cluster(node) || is_too_late) && !seen.disk_files.is_empty()).then(|| {
         format!("cannot remove {node}: it has disks, and no member is online to list the data on them")

@@ -2,7 +2,9 @@
 //! planner.
 
 use super::{Flaw, Order};
-use crate::plan::{Action, Deletion, DeletionKind, Plan, StopMode, desired::Desired, observed::Observed};
+use crate::plan::{
+    Action, Deletion, DeletionKind, Plan, Step, StopMode, desired::Desired, observed::Observed,
+};
 use std::collections::BTreeSet;
 use stead_core::NodeName;
 
@@ -66,7 +68,7 @@ pub(super) fn check_order(plan: &Plan, observed: &Observed) -> Result<(), Flaw> 
         .steps
         .iter()
         .filter(|step| matches!(step.action, Action::Evacuate { .. } | Action::Remove { .. }));
-    let is_unrelated = |removal: &crate::plan::Step, node: &NodeName| {
+    let is_unrelated = |removal: &Step, node: &NodeName| {
         let theirs = removal.action.node().and_then(|removed| observed.cluster_of(removed));
         observed.cluster_of(node).is_some_and(|own| Some(own) != theirs)
     };
