@@ -3,6 +3,7 @@
 use crate::{ClusterError, Events, Layout, blocking::blocking, error::FileProblem};
 use std::{
     collections::BTreeMap,
+    ffi::OsStr,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -30,6 +31,12 @@ pub(crate) async fn save_automatic(
     keep_previous(&file).map_err(ClusterError::file("keep", &file))?;
     fetch(layout, agent, &file).await?;
     Ok(file)
+}
+
+/// Returns whether a file in a cluster's state directory is the latest automatic backup of a Kubernetes cluster.
+pub fn is_latest(file_name: &OsStr) -> bool {
+    let name = file_name.to_str().unwrap_or_default();
+    name == "backup.tar" || name.strip_suffix(".backup.tar").is_some_and(|of| of.parse::<NodeName>().is_ok())
 }
 
 /// Copies the database that a restore is about to replace to a new file in the cluster's state directory. If the control

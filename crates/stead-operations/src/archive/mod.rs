@@ -2,7 +2,7 @@
 //!
 //! The archive is a zstd-compressed tar with sparse disks:
 //! ```text
-//! cluster.json  pki/  nodes/<node>/{spec,disks}/  backup.tar     copied from the cluster's directory
+//! cluster.json  pki/  nodes/<node>/{spec,disks}/  *backup.tar    copied from the cluster's directory
 //! files/                                                         files that the cluster file refers to
 //! blobs/sha256/  images/                                         an image store with the cluster's images
 //! ```
@@ -26,6 +26,7 @@ use std::{
 };
 use stead_cluster::{
     Capability, Cluster, ClusterError, Host, Layout, LockedCluster, Record,
+    access::backup_file,
     blocking::blocking,
     damage,
     error::{FileProblem, RequestError},
@@ -116,7 +117,8 @@ fn write(
         }
         disks.push(dir.join("disks"));
     }
-    let more = disks.into_iter().chain(["backup.tar", Layout::LOADED_IMAGES].map(PathBuf::from));
+    let backups = latest_backups(&layout.dir())?;
+    let more = disks.into_iter().chain(backups).chain([Layout::LOADED_IMAGES.into()]);
     logins::copy_pki(layout, &scratch.path().join("pki"))?;
     let tar = tar("write", file)?
         .args(["--create", "--sparse", "--file"])
@@ -219,10 +221,8 @@ fn read(host: &Host, file: &Path, keys: Keys) -> Result<(LockedCluster, Option<S
     // Remove the images, which are now in the host's store.
     for entry in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten() {
         let name = entry.file_name();
-        if !["cluster.json", "pki", "nodes", "backup.tar", Layout::LOADED_IMAGES, FILES]
-            .iter()
-            .any(|known| name == **known)
-        {
+        let kept = ["cluster.json", "pki", "nodes", Layout::LOADED_IMAGES, FILES];
+        if !kept.iter().any(|known| name == **known) && !backup_file::is_latest(&name) {
             let path = entry.path();
             let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             removed.map_err(ClusterError::file("remove", &path))?;
@@ -253,13 +253,21 @@ fn give_up_keys(record: &Record, unpacked: &Path) -> Result<Option<String>, Clus
     match rotate::obstacle(record) {
         Some(reason) => Ok(Some(rotate::sharing_warning(record, reason))),
         None => {
-            // Restoring this backup would bring the original's keys back. The archive still has it.
-            let backup = unpacked.join("backup.tar");
-            stead_os::ignore_missing(fs::remove_file(&backup))
-                .map_err(ClusterError::file("remove", &backup))?;
+            // Restoring a backup would bring the original's keys back. The archive still has them.
+            for name in latest_backups(unpacked)? {
+                let backup = unpacked.join(name);
+                fs::remove_file(&backup).map_err(ClusterError::file("remove", &backup))?;
+            }
             rotate::mark(unpacked).map(|()| None)
         }
     }
+}
+
+/// Returns the file name of each Kubernetes cluster's latest automatic backup in `dir`.
+fn latest_backups(dir: &Path) -> Result<Vec<PathBuf>, ClusterError> {
+    let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let names = entries.map_err(ClusterError::file("read", dir))?.into_iter().map(|entry| entry.file_name());
+    Ok(names.filter(|name| backup_file::is_latest(name)).map(PathBuf::from).collect())
 }
 
 /// Returns the first unpacked entry that [`write`] would not have archived.
@@ -273,9 +281,8 @@ fn find_unexpected(top: &Path, dir: &Path) -> io::Result<Option<PathBuf>> {
         let parts: Vec<&str> = path.iter().map(|part| part.to_str().unwrap_or_default()).collect();
         let is_packed = match parts[..] {
             [FILES] if kind.is_dir() => continue,
-            ["cluster.json" | "backup.tar"] | ["pki" | "images" | "blobs" | Layout::LOADED_IMAGES, ..] => {
-                true
-            }
+            [name] if backup_file::is_latest(name.as_ref()) => kind.is_file(),
+            ["cluster.json"] | ["pki" | "images" | "blobs" | Layout::LOADED_IMAGES, ..] => true,
             ["nodes"] | ["nodes", _] | ["nodes", _, "spec" | "disks", ..] => true,
             _ => false,
         };
@@ -314,6 +321,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_latest_backup_of_each_cluster_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let latest = ["backup.tar", "east.backup.tar"];
+        for name in latest.into_iter().chain(["backup-1.tar", "east.backup-1.tar", "--x=.backup.tar"]) {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        let mut found = latest_backups(dir.path()).unwrap();
+        found.sort();
+        assert_eq!(found, latest.map(PathBuf::from));
+    }
+
+    #[test]
     fn unexpected_entries_are_found() {
         let found = |files: &[&str], links: &[&str]| {
             let top = tempfile::tempdir().unwrap();
@@ -335,6 +354,8 @@ mod tests {
         {
             assert_eq!(found(&[], &[link]), Some(link.into()));
         }
+        assert_eq!(found(&["backup.tar", "east.backup.tar"], &[]), None);
+        assert_eq!(found(&[], &["east.backup.tar"]), Some("east.backup.tar".into()));
         assert_eq!(found(&["nodes/a/machine.json"], &[]), Some("nodes/a/machine.json".into()));
     }
 }

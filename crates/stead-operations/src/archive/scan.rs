@@ -8,7 +8,7 @@ use std::{
     path::{Component, Path, PathBuf},
     rc::Rc,
 };
-use stead_cluster::{Layout, Record};
+use stead_cluster::{Layout, Record, access::backup_file};
 use stead_core::format::{self, FormatError};
 use stead_image::{ImageError, archive::compression, store::space};
 
@@ -22,9 +22,9 @@ const MAX_RECORD_BYTES: u64 = 64 << 20;
 const MAX_HEADER_BYTES: u64 = 64 << 20;
 /// Assumed disk space overhead per entry.
 const BLOCK_BYTES: u64 = 4096;
-/// The top-level entries that `stead cluster save` writes.
-const TOP_LEVEL: [&str; 8] =
-    ["cluster.json", "pki", "nodes", "backup.tar", Layout::LOADED_IMAGES, super::FILES, "images", "blobs"];
+/// The top-level entries that `stead cluster save` writes, besides backups.
+const TOP_LEVEL: [&str; 7] =
+    ["cluster.json", "pki", "nodes", Layout::LOADED_IMAGES, super::FILES, "images", "blobs"];
 
 /// Why an archive was rejected.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +84,7 @@ pub fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>
         let path = entry.path()?.into_owned();
         let mut parts = path.components().filter(|part| *part != Component::CurDir);
         let top = parts.next().map(Component::as_os_str);
-        if top.is_some_and(|top| !TOP_LEVEL.iter().any(|known| top == *known))
+        if top.is_some_and(|top| !TOP_LEVEL.iter().any(|known| top == *known) && !backup_file::is_latest(top))
             || parts.any(|part| part == Component::ParentDir)
         {
             return Err(ScanError::Entry(path));
@@ -167,7 +167,7 @@ mod tests {
         let scan = |names: &[&str], size| {
             entries(&archive(names, size)[..], &|bytes| space::check(&std::env::temp_dir(), bytes))
         };
-        scan(&["./cluster.json", "pki/ca.pem"], 0).unwrap();
+        scan(&["./cluster.json", "pki/ca.pem", "backup.tar", "east.backup.tar"], 0).unwrap();
         assert!(matches!(scan(&["etc/passwd"], 0), Err(ScanError::Entry(_))));
         assert!(matches!(scan(&["pki/ca.pem"], 0), Err(ScanError::NoRecord)));
         assert!(matches!(scan(&["cluster.json"], 1 << 30), Err(ScanError::LargeRecord)));
