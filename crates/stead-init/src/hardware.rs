@@ -1,4 +1,4 @@
-//! Detects devices on bare metal and loads their drivers. VMs load a fixed list of modules instead.
+//! Detects devices and loads their drivers. VMs load a fixed list of modules, and need this only for a NIC that is not virtio.
 //!
 //! [`Loader`] loads disk drivers from the initrd. [`load_drivers`] loads all others from the root filesystem, with the
 //! image's `modprobe`.

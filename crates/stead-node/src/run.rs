@@ -333,6 +333,9 @@ async fn set_up_network(spec: &NodeSpec, state: &BootState, handle: &Handle) -> 
     if let Err(e) = apply::change_macs(&netlink, &state.macs).await {
         handle.warn(format!("network: {}", stead_os::chain(&e)));
     }
+    if state.mode != Mode::Namespace && state.metal.is_none() {
+        apply::load_missing_drivers(&netlink, &spec.network, handle.reaper()).await;
+    }
     for reason in apply::set_up(&netlink, &spec.network).await {
         handle.warn(format!("network: {reason}"));
     }

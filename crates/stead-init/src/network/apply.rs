@@ -1,7 +1,10 @@
 //! Applies a network plan through netlink.
 
 use super::{NetworkPlan, Step, plan};
-use crate::sys::sysctl;
+use crate::{
+    hardware,
+    sys::{reaper::Reaper, sysctl},
+};
 use stead_core::MacAddress;
 use stead_netlink::{Netlink, NetlinkError};
 use stead_os::chain;
@@ -18,6 +21,14 @@ pub async fn change_macs(netlink: &Netlink, macs: &[(MacAddress, MacAddress)]) -
         }
     }
     Ok(())
+}
+
+/// Loads drivers from the root filesystem if the spec has an interface that does not exist. A VM's initrd has only
+/// those for virtio.
+pub async fn load_missing_drivers(netlink: &Netlink, spec: &NetworkSpec, reaper: &Reaper) {
+    if netlink.links().await.is_ok_and(|links| !plan(spec, &links).missing.is_empty()) {
+        hardware::load_drivers(reaper).await;
+    }
 }
 
 /// Plans and applies a network spec. Continues after failures and returns them all.
