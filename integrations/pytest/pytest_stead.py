@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import pytest
 
@@ -75,12 +75,12 @@ class Cluster:
     def __init__(self, name: str) -> None:
         self.name = name
         self._selected: str | None = None
-        self._selections: dict[str, Cluster] = {}
+        self._selections: dict[str, Self] = {}
         self._client_files: tempfile.TemporaryDirectory[str] | None = None
 
-    def select(self, name: str) -> "Cluster":
+    def select(self, name: str) -> Self:
         """Returns one of the Kubernetes clusters of this lab."""
-        selection = self._selections.setdefault(name, Cluster(self.name))
+        selection = self._selections.setdefault(name, type(self)(self.name))
         selection._selected = name
         return selection
 
