@@ -80,16 +80,16 @@ impl Store {
         fs::read_to_string(self.dir().join(LAST_SUPPLIED)).ok()?.parse().ok()
     }
 
-    /// Appends an archive with another `/init` to the initrd `base`. The kernel unpacks both, and the later file wins.
+    /// Returns the initrd `base` with another `/init`.
     fn initrd_with(&self, base: &Path, stead_node: &Digest) -> Result<Artifact> {
         let key = initrd_key(&base.file_name().unwrap_or_default().to_string_lossy(), stead_node);
         if let Some(artifact) = self.cached(&key) {
             return Ok(artifact);
         }
-        let mut bytes = fs::read(base).at("read", base)?;
-        bytes.resize(bytes.len().next_multiple_of(4), 0);
         let binary = self.blob(stead_node);
-        bytes.extend(initrd::init_only(fs::read(&binary).at("read", &binary)?));
+        let init = fs::read(&binary).at("read", &binary)?;
+        let bytes = initrd::replace_init(&fs::read(base).at("read", base)?, init)
+            .map_err(|e| ImageError::Corrupt { detail: format!("initrd {}: {e}", base.display()) })?;
         let artifact = self.put(&bytes)?;
         self.put_cached(&key, vec![artifact.digest.clone()], &artifact)?;
         Ok(artifact)
@@ -97,7 +97,7 @@ impl Store {
 }
 
 fn initrd_key(base_hex: &str, stead_node: &Digest) -> Digest {
-    let mut key = Key::new("supplied initrd 1");
+    let mut key = Key::new("supplied initrd 2");
     key.text(base_hex).text(stead_node.as_str());
     key.digest()
 }

@@ -2,7 +2,7 @@
 //! their load order.
 
 use crate::{
-    archive::cpio::{Archive, Node},
+    archive::cpio::{Archive, CpioError, Node},
     error::{ImageError, IoContext, Result},
     kernel::modules::ModuleIndex,
     store::Scratch,
@@ -86,11 +86,11 @@ pub(crate) fn build(
     Ok(archive.to_bytes())
 }
 
-/// Returns an archive that has only `/init`.
-pub(crate) fn init_only(stead_node: Vec<u8>) -> Vec<u8> {
-    let mut archive = Archive::default();
+/// Replaces `/init` in an initrd from [`build`]. Appending a second one would also work, but a VM needs memory for both.
+pub(crate) fn replace_init(initrd: &[u8], stead_node: Vec<u8>) -> Result<Vec<u8>, CpioError> {
+    let mut archive = Archive::from_bytes(initrd)?;
     archive.put("init", 0o755, Node::File(stead_node));
-    archive.to_bytes()
+    Ok(archive.to_bytes())
 }
 
 /// Returns the initrd without modules.
@@ -219,4 +219,15 @@ fn decompress(path: &Path, name: &str) -> Result<(String, Vec<u8>)> {
     }
     let plain = [".xz", ".zst", ".gz"].iter().find_map(|s| name.strip_suffix(s)).unwrap_or(name);
     Ok((plain.to_owned(), bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replaced_init_takes_no_space() {
+        let replaced = replace_init(&skeleton(b"an older program").to_bytes(), b"new".to_vec());
+        assert_eq!(replaced.unwrap(), skeleton(b"new").to_bytes());
+    }
 }
