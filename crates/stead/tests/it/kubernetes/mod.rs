@@ -1,11 +1,12 @@
 //! Tests of real Kubernetes clusters on namespace nodes, driven by kubectl with the kubeconfig from `stead`.
 
+mod bgp;
 pub mod client;
 mod clusters;
 mod crio;
 mod faults;
 mod health;
-mod labs;
+pub mod labs;
 mod node;
 mod operators;
 mod outages;
@@ -13,6 +14,7 @@ mod plugins;
 mod pods;
 mod registries;
 mod restore;
+mod secondary;
 mod settings;
 mod snapshot;
 mod versions;
@@ -109,6 +111,13 @@ fn host_parameters() -> Vec<(&'static str, String)> {
 
 fn example(name: &str) -> String {
     format!("{}/../../examples/kubernetes/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Writes a lab's example that has recipes and overlays under the name `lab`, and returns the file's path.
+fn lab_file(w: &World, name: &str, lab: &str) -> String {
+    let dir = format!("{}/../../examples/labs/kubernetes", env!("CARGO_MANIFEST_DIR"));
+    let absolute = |text: String, path| text.replace(path, &format!("{dir}/{path}"));
+    w.file(lab, &["recipes/", "overlays/"].into_iter().fold(labs::example(name, lab), absolute))
 }
 
 #[stead_test(engine, uses(Kubernetes), long)]
