@@ -26,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 struct Member {
     name: NodeName,
+    /// Its Kubernetes cluster, in a lab with several.
+    cluster: Option<NodeName>,
     /// False for a Kubernetes worker, which never counts towards the quorum.
     has_database: bool,
     state: MemberState,
@@ -93,9 +95,10 @@ async fn observe(layout: &Layout) -> Vec<Member> {
 /// Returns `None` for a node without an engine.
 async fn observe_member(layout: &Layout, name: NodeName) -> Option<Member> {
     let engine = ObservedNode::from_files(layout, &name).spec?.engine?;
+    let cluster = engine.kubernetes.as_ref().and_then(|kubernetes| kubernetes.cluster.clone());
     let has_database = engine.kubernetes.is_none_or(|kubernetes| kubernetes.control_plane);
     let Some(agent) = remote::running_agent(layout, &name) else {
-        return Some(Member { name, has_database, state: MemberState::Absent });
+        return Some(Member { name, cluster, has_database, state: MemberState::Absent });
     };
     let state = match agent.engine().await {
         Ok(engine) if is_online(engine.state) => MemberState::Online,
@@ -105,28 +108,40 @@ async fn observe_member(layout: &Layout, name: NodeName) -> Option<Member> {
         Ok(engine) => MemberState::Recovering(format!("{} is {}", engine.kind, serde_name(&engine.state))),
         Err(e) => MemberState::Recovering(chain(&e)),
     };
-    Some(Member { name, has_database, state })
+    Some(Member { name, cluster, has_database, state })
 }
 
 fn judge(members: &[Member]) -> Verdict {
-    let recovering = members.iter().find_map(|member| match &member.state {
-        MemberState::Recovering(reason) => Some(format!("{}: {reason}", member.name)),
-        MemberState::Online | MemberState::Absent => None,
-    });
-    let Some(reason) = recovering else { return Verdict::Recovered };
-    let with_database = || members.iter().filter(|member| member.has_database);
-    let present = with_database().filter(|member| member.state != MemberState::Absent).count();
-    if present * 2 > with_database().count() { Verdict::Recovering(reason) } else { Verdict::TooFewMembers }
+    let has_majority = |of: &Member| {
+        let with_database =
+            || members.iter().filter(|member| member.has_database && member.cluster == of.cluster);
+        with_database().filter(|member| member.state != MemberState::Absent).count() * 2
+            > with_database().count()
+    };
+    let mut verdict = Verdict::Recovered;
+    for member in members {
+        match &member.state {
+            MemberState::Recovering(reason) if has_majority(member) => {
+                return Verdict::Recovering(format!("{}: {reason}", member.name));
+            }
+            MemberState::Recovering(_) => verdict = Verdict::TooFewMembers,
+            MemberState::Online | MemberState::Absent => {}
+        }
+    }
+    verdict
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Each letter is a member that is online, recovering or absent. Workers are in lowercase.
+    /// Each letter is a member that is online, recovering or absent. Workers are in lowercase, and `|` separates clusters.
     fn verdict(letters: &str) -> Verdict {
         let member = |(letter, number): (char, u32)| Member {
             name: format!("node{number}").parse().unwrap(),
+            cluster: Some(
+                format!("cluster{}", letters[..number as usize].matches('|').count()).parse().unwrap(),
+            ),
             has_database: letter.is_uppercase(),
             state: match letter.to_ascii_uppercase() {
                 'O' => MemberState::Online,
@@ -134,7 +149,7 @@ mod tests {
                 _ => MemberState::Absent,
             },
         };
-        judge(&Vec::from_iter(letters.chars().zip(1..).map(member)))
+        judge(&Vec::from_iter(letters.chars().zip(1..).filter(|(letter, _)| *letter != '|').map(member)))
     }
 
     #[test]
@@ -142,10 +157,10 @@ mod tests {
         for letters in ["", "OOO", "OOA", "AAA", "Oa"] {
             assert_eq!(verdict(letters), Verdict::Recovered, "{letters}");
         }
-        for letters in ["ORR", "ORA", "Oraaa"] {
+        for letters in ["ORR", "ORA", "Oraaa", "OR|AAA"] {
             assert_eq!(verdict(letters), Verdict::Recovering("node2: offline".into()), "{letters}");
         }
-        for letters in ["RAA", "RA", "Arr"] {
+        for letters in ["RAA", "RA", "Arr", "OOO|RAA"] {
             assert_eq!(verdict(letters), Verdict::TooFewMembers, "{letters}");
         }
     }
