@@ -63,6 +63,13 @@ fn connections_are_counted_traced_and_held() {
         let expected = json!({ "node2": { "connections": 100, "sources": { "10.20.1.2": 100 } } });
         assert_eq!((said.code, &summary["backends"]), (0, &expected), "{said:?}");
     }
+    let ports = |range: &str| {
+        w.exec(LAB, "node1", &["sh", "-c", &format!("echo {range} >/proc/sys/net/ipv4/ip_local_port_range")])
+    };
+    ports("40000 40399");
+    let more_than_ports = net("connect", &["node2:7000", "--connections", "1000", "--timeout", "20s"]);
+    assert_eq!(more_than_ports.code, 0, "{more_than_ports:?}");
+    ports("32768 60999");
     let refused = net("connect", &["node2:7001"]);
     assert!(refused.code == 1 && refused.stdout.contains("100 failed: Connection refused"), "{refused:?}");
     for bad in ["node2", "node9:80", "service/web"] {

@@ -71,8 +71,13 @@ fn connections(bench: &Bench) -> Result<(f64, f64)> {
     let count = CONNECTIONS.to_string();
     let own = || {
         let connect = ["net", "connect", NAME, "tester1", "service/web", "--json", "--connections", &count];
-        let summary: Value = serde_json::from_str(&output(&mut bench.stead(connect))?)?;
-        Ok(summary["took_us"].as_f64().context("net connect reported no time")? / f64::from(CONNECTIONS))
+        // At this rate, source NAT loses a few connections. wrk's rate also counts only those that were answered.
+        let summary: Value = serde_json::from_slice(&bench.stead(connect).output()?.stdout)?;
+        let failures = summary["failures"].as_object().context("net connect reported no result")?;
+        let failed: f64 = failures.values().filter_map(Value::as_f64).sum();
+        ensure!(failed < f64::from(CONNECTIONS) / 1000.0, "too many connections failed: {failures:?}");
+        Ok(summary["took_us"].as_f64().context("net connect reported no time")?
+            / (f64::from(CONNECTIONS) - failed))
     };
     let wrk = || {
         let mut command = Command::new("nsenter");

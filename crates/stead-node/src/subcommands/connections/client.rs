@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 use stead_core::text::excerpt;
-use stead_spec::connections::{Answer, Request};
+use stead_spec::connections::{Answer, Mode, Request};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpStream, UdpSocket},
@@ -36,6 +36,14 @@ pub(super) async fn connect_udp(to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
+/// The connection ends with a reset. After an orderly close, its port would stay in use for a minute, so that the node would
+/// run out of ports after about 28,000 connections.
+async fn connect_tcp(to: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(to).await?;
+    stream.set_zero_linger()?;
+    Ok(stream)
+}
+
 async fn within<T>(request: &Request, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer");
     timeout(Duration::from_micros(request.timeout_us), work).await.map_err(silent)?
@@ -46,9 +54,9 @@ impl Client {
         within(request, async {
             let mut client = match request.udp {
                 true => Self::Udp(connect_udp(request.to).await?),
-                false => Self::Tcp(TcpStream::connect(request.to).await?),
+                false => Self::Tcp(connect_tcp(request.to).await?),
             };
-            let answer = client.ask(request.to).await?;
+            let answer = client.ask(request).await?;
             Ok((client, answer))
         })
         .await
@@ -58,16 +66,16 @@ impl Client {
     pub(super) async fn repeat(&mut self, request: &Request) -> io::Result<Answer> {
         within(request, async {
             while matches!(self, Self::Udp(_)) {
-                if let Ok(answer) = timeout_at(Instant::now() + RESEND_INTERVAL, self.ask(request.to)).await {
+                if let Ok(answer) = timeout_at(Instant::now() + RESEND_INTERVAL, self.ask(request)).await {
                     return answer;
                 }
             }
-            self.ask(request.to).await
+            self.ask(request).await
         })
         .await
     }
 
-    async fn ask(&mut self, to: SocketAddr) -> io::Result<Answer> {
+    async fn ask(&mut self, request: &Request) -> io::Result<Answer> {
         let mut received = Vec::with_capacity(1024);
         let stream = match self {
             Self::Udp(socket) => {
@@ -77,7 +85,8 @@ impl Client {
             }
             Self::Tcp(stream) => stream,
         };
-        stream.write_all(format!("GET / HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes()).await?;
+        let close = if matches!(request.mode, Mode::Count { .. }) { "Connection: close\r\n" } else { "" };
+        stream.write_all(format!("GET / HTTP/1.1\r\nHost: {}\r\n{close}\r\n", request.to).as_bytes()).await?;
         loop {
             let has_ended = stream.read_buf(&mut received).await? == 0;
             match parse(&received, has_ended)? {
