@@ -330,6 +330,9 @@ pub fn agent_requests(data: &[u8]) {
         Route::Resume => read::<agent::ResumeRequest>(body),
         // It holds a key, so it cannot be printed.
         Route::Certificate => drop(serde_json::from_slice::<agent::RenewalRequest>(body)),
+        Route::NewKeys => read::<agent::NewKeysRequest>(body),
+        Route::InstallKeys => read::<agent::InstallKeysRequest>(body),
+        Route::Wipe => read::<agent::WipeRequest>(body),
         Route::Routes => read::<Vec<stead_spec::node::SharedRoute>>(body),
         Route::Fault => read::<agent::FaultRequest>(body),
         Route::StopServices | Route::Reboot | Route::Shutdown => read::<agent::StopRequest>(body),
@@ -340,6 +343,7 @@ pub fn agent_requests(data: &[u8]) {
         | Route::Instances
         | Route::Readiness
         | Route::Backup
+        | Route::WipeStatus
         | Route::Rest => {}
     }
 }

@@ -7,6 +7,7 @@ pub use certificate::Certificate;
 use crate::{
     sys::{log::Log, reaper::Reaper},
     traps::Traps,
+    wipe::{Refusal, Wipe},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -15,7 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_spec::{
-    agent::{DamagedDisk, DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent},
+    agent::{
+        DamagedDisk, DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent, WipeRequest,
+    },
     node::{NodeSpec, SharedRoute},
 };
 use tokio::sync::watch;
@@ -74,6 +77,7 @@ struct Inner {
     interruptions: watch::Sender<BTreeMap<String, Interruption>>,
     traps: Traps,
     certificate: Certificate,
+    wipe: Wipe,
     state: Mutex<State>,
 }
 
@@ -119,6 +123,7 @@ impl Handle {
             interruptions: watch::Sender::default(),
             traps: Traps::default(),
             certificate: Certificate::default(),
+            wipe: Wipe::default(),
             state: Mutex::new(State {
                 phase: NodePhase::Booting,
                 timeline: VecDeque::new(),
@@ -144,6 +149,9 @@ impl Handle {
     }
     pub fn certificate(&self) -> &Certificate {
         &self.0.certificate
+    }
+    pub fn wipe(&self) -> &Wipe {
+        &self.0.wipe
     }
     pub fn reaper(&self) -> &Reaper {
         &self.0.reaper
@@ -297,7 +305,17 @@ impl Handle {
     }
     /// Requests that the node stop. Only the first request takes effect.
     pub fn request_stop(&self, stop: Stop) {
-        self.0.stop.send_if_modified(|s| s.is_none() && s.replace(stop).is_none());
+        if !self.0.stop.send_if_modified(|s| s.is_none() && s.replace(stop).is_none()) {
+            self.0.wipe.release();
+        }
+    }
+    /// Requests a shutdown that wipes the server's disks. `timeout` is the time for the services to stop.
+    pub fn request_wipe(&self, request: &WipeRequest, timeout: Duration) -> Result<(), Refusal> {
+        if self.0.wipe.request(request, self.0.stop.borrow().is_some())? {
+            self.event(EventKind::Stop, format!("wiping {}", request.disks.join(", ")));
+            self.request_stop(Stop::Shutdown(timeout));
+        }
+        Ok(())
     }
     /// Resolves once a stop has been requested.
     pub async fn stop_requested(&self) -> Stop {

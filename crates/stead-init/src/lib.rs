@@ -32,3 +32,4 @@ pub mod sys;
 pub mod traps;
 pub mod vsock;
 pub mod watchdog;
+pub mod wipe;

@@ -34,7 +34,8 @@ const POD_GRACE: Duration = Duration::from_secs(10);
 /// How long the final remount may take. The data has been synced before it.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn timeout(handle: &Handle) -> Duration {
+/// Returns the time for services to stop if the request does not set one.
+pub fn timeout(handle: &Handle) -> Duration {
     let spec = handle.spec();
     let runs_pods = spec.engine.as_ref().is_some_and(|engine| engine.kubernetes.is_some());
     let default = if runs_pods { KUBERNETES_TIMEOUT_S } else { DEFAULT_TIMEOUT_S };
@@ -112,11 +113,12 @@ pub fn watch_buttons(handle: &Handle) {
     }
 }
 
-/// Kills the remaining processes, syncs and unmounts disks, and powers off or reboots. Returns only if reboot(2) fails.
+/// Kills the remaining processes, syncs and unmounts disks, wipes them if that was requested, and powers off or reboots.
+/// Returns only if reboot(2) fails.
 ///
 /// In a PID namespace, the kernel instead kills init with SIGHUP for a reboot or SIGINT for a power-off. The machine's
 /// supervisor uses the signal to distinguish the two.
-pub async fn halt(stop: Stop, mode: Mode) {
+pub async fn halt(handle: &Handle, stop: Stop, mode: Mode) {
     kill_stragglers().await;
     // Syncing and unmounting can take a long time on a slow disk, so use another thread to keep the agent responsive.
     blocking(move || {
@@ -125,6 +127,7 @@ pub async fn halt(stop: Stop, mode: Mode) {
         unmount_all(mode);
     })
     .await;
+    handle.wipe().perform().await;
     let command = match stop {
         Stop::Shutdown(_) => RebootCommand::PowerOff,
         Stop::Reboot(_) => RebootCommand::Restart,

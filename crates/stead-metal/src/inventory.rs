@@ -191,6 +191,17 @@ impl Inventory {
         self.save()
     }
 
+    /// Deletes the delivery records of retired machines. Their keys then prove nothing, and they count as new if they are
+    /// added again.
+    pub fn forget(&mut self, retired: &BTreeSet<MacAddress>) -> Result<(), ServeError> {
+        if !retired.iter().any(|mac| self.delivered.given.contains_key(mac)) {
+            return Ok(());
+        }
+        self.delivered.given.retain(|mac, _| !retired.contains(mac));
+        self.delivered.verifiers.retain(|mac, _| !retired.contains(mac));
+        self.save()
+    }
+
     /// Returns a machine's kernel arguments: its label, whether a spec has ever been delivered to it, its own
     /// arguments, and `common`.
     pub fn arguments(&self, machine: &Machine, common: &str) -> String {

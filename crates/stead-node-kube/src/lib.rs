@@ -45,7 +45,7 @@ use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError, atomic::Ordering},
     time::{Duration, SystemTime},
 };
 use stead_core::{EngineFacts, NodeName};
@@ -57,9 +57,9 @@ use stead_init::{
 };
 use stead_spec::{
     agent::{
-        Access, AccessRequest, EngineState, EngineStatus, InstanceStatus, JoinRequest, JoinTokenRequest,
-        Readiness, ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest,
-        RestoreMemberRequest, Token,
+        Access, AccessRequest, EngineState, EngineStatus, InstallKeysRequest, InstanceStatus, JoinRequest,
+        JoinTokenRequest, NewKeysRequest, Readiness, ReconcileReport, ReconcileRequest, RemoveMemberRequest,
+        ResetRequest, RestoreMemberRequest, Token,
     },
     kubernetes::{API_PORT, KubernetesSpec},
     node::{EngineRole, EngineSpec},
@@ -267,7 +267,10 @@ impl Member {
     }
 
     async fn write_files(&self, files: Vec<components::ConfigFile>) -> Result<(), KubernetesError> {
-        Ok(blocking(move || credentials::write(&files)).await?)
+        let written = blocking(move || credentials::write(&files).map(|()| credentials::has_client_ca()));
+        // Every component starts after its files have been written, so it sees the current value.
+        self.facts.has_client_ca.store(written.await?, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns an administrator client for the local API server. Fails on a worker.
@@ -340,6 +343,18 @@ impl Engine for Kubernetes {
             };
             reset.map_err(EngineError::new)
         })
+    }
+    fn new_keys<'a>(
+        &'a self,
+        request: &'a NewKeysRequest,
+    ) -> EngineFuture<'a, Result<BTreeMap<NodeName, Token>, EngineError>> {
+        Box::pin(async { self.0.new_keys(request).await.map_err(EngineError::new) })
+    }
+    fn install_keys<'a>(
+        &'a self,
+        request: &'a InstallKeysRequest,
+    ) -> EngineFuture<'a, Result<(), EngineError>> {
+        Box::pin(async { self.0.install_keys(request).await.map_err(EngineError::new) })
     }
     fn reconcile<'a>(
         &'a self,

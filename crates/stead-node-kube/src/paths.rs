@@ -73,7 +73,7 @@ const GENERATED: [(&str, &str); 4] = [
         PKI,
         "admin. apiserver. apiserver-etcd-client. apiserver-kubelet-client. ca. clients.crt controller-manager. \
          controller-manager.server. etcd front-proxy-ca. front-proxy-client. kube-proxy. sa.key sa.pub scheduler. \
-         scheduler.server.",
+         scheduler.server. stead-client-ca. stead-client-signer.crt stead-next-keys.json",
     ),
     (STATIC_PODS, "kube-apiserver.yaml kube-controller-manager.yaml kube-scheduler.yaml"),
     (KUBELET, "config.yaml instance-config.yaml kubeadm-flags.env pki pods"),

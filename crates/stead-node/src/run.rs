@@ -36,7 +36,7 @@ use stead_init::{
         reaper::Reaper,
         sysctl,
     },
-    vsock, watchdog,
+    vsock, watchdog, wipe,
 };
 use stead_netlink::Netlink;
 use stead_os::{PathError, mountinfo};
@@ -229,6 +229,10 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         }
         tokio::spawn(resizer.monitor());
         tokio::spawn(disks::health::monitor(handle.clone()));
+    }
+    if let Some(metal) = state.metal.clone() {
+        let (spec, outcomes) = (spec.clone(), outcomes.clone());
+        handle.wipe().set_disks(blocking(move || wipe::in_use(&metal, &spec, &outcomes)).await);
     }
     netboot::store(state, handle).await;
     keep_certificate(state, &system.disks, &outcomes, handle).await;
@@ -530,7 +534,7 @@ async fn shut_down(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. 
     }
     handle.event(EventKind::Stop, "services stopped");
     let _ = tokio::time::timeout_at(response_deadline, handle.halt_allowed()).await;
-    power::halt(stop, mode).await;
+    power::halt(handle, stop, mode).await;
     print_console(format_args!("the node has stopped"));
 }
 

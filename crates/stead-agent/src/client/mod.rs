@@ -24,6 +24,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use std::{
+    collections::BTreeMap,
     future::{Future, poll_fn},
     io,
     net::SocketAddr,
@@ -38,10 +39,10 @@ use std::{
 use stead_core::NodeName;
 use stead_spec::{
     agent::{
-        Access, AccessRequest, EngineStatus, ExecRequest, FaultOutcome, FaultRequest, InstanceStatus,
-        JoinRequest, JoinTokenRequest, NodeStatus, Readiness, ReconcileReport, ReconcileRequest,
-        RemoveMemberRequest, RenewalRequest, ResetRequest, RestoreMemberRequest, ResumeRequest, StopRequest,
-        Token,
+        Access, AccessRequest, EngineStatus, ExecRequest, FaultOutcome, FaultRequest, InstallKeysRequest,
+        InstanceStatus, JoinRequest, JoinTokenRequest, NewKeysRequest, NodeStatus, Readiness,
+        ReconcileReport, ReconcileRequest, RemoveMemberRequest, RenewalRequest, ResetRequest,
+        RestoreMemberRequest, ResumeRequest, StopRequest, Token, WipeRequest, WipeStatus,
     },
     node::SharedRoute,
 };
@@ -108,6 +109,8 @@ impl Default for Timeouts {
 pub struct Client {
     inner: Arc<Inner>,
     timeouts: Timeouts,
+    /// See [`Client::rejecting`].
+    revoked: Arc<BTreeMap<NodeName, u64>>,
 }
 
 struct Inner {
@@ -197,7 +200,12 @@ impl Client {
                 expires_s: AtomicU64::new(0),
             }),
             timeouts: Timeouts::default(),
+            revoked: Arc::default(),
         })
+    }
+    /// Makes the client reject each of these nodes' certificates that was valid at the given Unix time, or earlier.
+    pub fn rejecting(self, revoked: BTreeMap<NodeName, u64>) -> Self {
+        Self { revoked: Arc::new(revoked), ..self }
     }
     /// Creates a client for another node of the same cluster. This reuses the identity and the dialer, so it is cheaper
     /// than [`Client::new`].
@@ -214,11 +222,11 @@ impl Client {
             idle: Mutex::default(),
             expires_s: AtomicU64::new(0),
         };
-        Ok(Self { inner: Arc::new(inner), timeouts: self.timeouts })
+        Ok(Self { inner: Arc::new(inner), ..self.clone() })
     }
     /// Returns a client that shares this client's connections but uses different timeouts.
     pub fn with_timeouts(&self, timeouts: Timeouts) -> Self {
-        Self { inner: Arc::clone(&self.inner), timeouts }
+        Self { timeouts, ..self.clone() }
     }
     pub fn node(&self) -> &NodeName {
         &self.inner.node
@@ -473,6 +481,14 @@ impl Client {
         let limit = if request.from_backup { BACKUP_TIMEOUT } else { self.timeouts.engine };
         self.post_empty("reset the engine", "/v1/engine/reset", request, limit).await
     }
+    /// Makes a Kubernetes control plane generate new keys. Returns each member's token for [`Self::install_keys`].
+    pub async fn new_keys(&self, request: &NewKeysRequest) -> Result<BTreeMap<NodeName, Token>, ClientError> {
+        self.post("generate new keys", "/v1/engine/new-keys", request, self.timeouts.engine).await
+    }
+    /// Performs one stage of replacing the Kubernetes keys, and waits until the member is online again.
+    pub async fn install_keys(&self, request: &InstallKeysRequest) -> Result<(), ClientError> {
+        self.post_empty("install new keys", "/v1/engine/install-keys", request, BACKUP_TIMEOUT).await
+    }
     /// Stops the node's workloads until its next boot. Call this on every node before shutting any of them down.
     pub async fn stop_workloads(&self) -> Result<(), ClientError> {
         self.post_empty("stop the workloads", "/v1/engine/rest", &(), self.timeouts.engine).await
@@ -499,6 +515,14 @@ impl Client {
     /// Lists the instances on all cluster members.
     pub async fn instances(&self) -> Result<Vec<InstanceStatus>, ClientError> {
         self.get("list instances", "/v1/engine/instances").await
+    }
+    /// Lists the disks of a server, and the progress of wiping them.
+    pub async fn wipe_status(&self) -> Result<WipeStatus, ClientError> {
+        self.get("read the disks to wipe", "/v1/wipe").await
+    }
+    /// Starts wiping a server's disks, unless that has already started.
+    pub async fn wipe(&self, request: &WipeRequest) -> Result<(), ClientError> {
+        self.post_empty("wipe the disks", "/v1/wipe", request, self.timeouts.request).await
     }
     /// Reboots the node. Returns as soon as the reboot has started.
     pub async fn reboot(&self, request: &StopRequest) -> Result<(), ClientError> {

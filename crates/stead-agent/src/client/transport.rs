@@ -148,6 +148,10 @@ impl Client {
                 .await
                 .map_err(|error| self.transport_error(operation, error))?;
             if let Some(validity) = stream.get_ref().1.peer_certificates().and_then(crate::tls::validity) {
+                if self.revoked.get(node).is_some_and(|revoked_s| validity.start() <= revoked_s) {
+                    let revoked = rustls::Error::InvalidCertificate(rustls::CertificateError::Revoked);
+                    return Err(self.transport_error(operation, revoked));
+                }
                 expires_s.store(*validity.end(), Ordering::Relaxed);
             }
             Connection::open(node, stream).await.map_err(|error| self.transport_error(operation, error))

@@ -1,7 +1,11 @@
 //! Connects to the nodes of a bare-metal cluster, which this host reaches directly.
 
 use super::dial::HostDialer;
-use crate::{ClusterError, Layout, plan::desired::agent_address, state::identities};
+use crate::{
+    ClusterError, Layout,
+    plan::desired::agent_address,
+    state::{identities, retired::Retired},
+};
 use std::{net::SocketAddr, sync::Arc};
 use stead_agent::Client;
 use stead_core::NodeName;
@@ -28,14 +32,17 @@ pub(crate) fn spec(layout: &Layout, node: &NodeName) -> Result<Option<NodeSpec>,
 /// Returns a client for a node's agent, or `None` if no spec has been generated for the node.
 pub(crate) fn agent(layout: &Layout, node: &NodeName) -> Result<Option<Client>, ClusterError> {
     let Some(address) = spec(layout, node)?.as_ref().and_then(agent_address) else { return Ok(None) };
-    Ok(Some(Client::new(&identities::operator(layout)?, node, address, Arc::new(HostDialer))?))
+    let agent = Client::new(&identities::operator(layout)?, node, address, Arc::new(HostDialer))?;
+    Ok(Some(agent.rejecting(Retired::load(layout)?.certificates)))
 }
 
-/// Returns the address for the engine's clients: `kubernetes.api_address`, or else the member's own.
+/// Returns the address for the engine's clients: `kubernetes.api_address`, or else the member's on the first network,
+/// because this host need not be on the engine's network.
 pub(crate) fn api_address(layout: &Layout, node: &NodeName) -> Option<SocketAddr> {
-    let engine = spec(layout, node).ok()??.engine?;
-    let floating = engine.kubernetes.and_then(|kubernetes| kubernetes.api_address);
-    Some(floating.map_or(engine.address, |ip| SocketAddr::new(ip, engine.address.port())))
+    let spec = spec(layout, node).ok()??;
+    let engine = spec.engine.as_ref()?;
+    let floating = engine.kubernetes.as_ref().and_then(|kubernetes| kubernetes.api_address);
+    Some(SocketAddr::new(floating.or(agent_address(&spec).map(|own| own.ip()))?, engine.address.port()))
 }
 
 /// Returns a warning if this host has no suitable route to the nodes.

@@ -12,6 +12,7 @@ use crate::{
         wait::Watch,
     },
     plan::{Action, Deletion, health, observed::ObservedNode, state_disk},
+    state::retired::Retired,
 };
 use futures_util::future::join_all;
 use std::{
@@ -415,6 +416,12 @@ impl MemberSteps {
                 self.nodes.sync_pools().await;
             }
             Action::Remove { node, through } => self.remove(node, through, Removal::Force).await?,
+            Action::ReplaceKeys { through, scope } => {
+                let NodeSteps { cluster, events, .. } = &self.nodes;
+                let (members, through) = (self.kubernetes_members().await?, self.nodes.agent(through).await?);
+                kubernetes::keys::replace(&members, &through, *scope, events).await?;
+                Retired::mark_keys_replaced(&cluster.layout)?;
+            }
             Action::AwaitSteady { nodes } => self.steady(nodes).await?,
             Action::Delete { .. } => {
                 self.nodes.act(action).await?;

@@ -20,6 +20,7 @@ use crate::{
         desired::{Desired, DesiredNode, agent_address},
         health, state_disk,
     },
+    state::retired::Retired,
 };
 use futures_util::future::join_all;
 use std::{
@@ -136,7 +137,8 @@ impl NodeSteps {
         let dialer = self.cluster.site.dialer(&self.cluster.layout);
         let agent = match (agents.values().next(), &self.operator) {
             (Some(other), _) => other.for_node(node, address)?,
-            (None, Some(operator)) => Client::new(operator, node, address, dialer)?,
+            (None, Some(operator)) => Client::new(operator, node, address, dialer)?
+                .rejecting(Retired::load(&self.cluster.layout)?.certificates),
             (None, None) => return Err(NotUp::Incomplete(self.cluster.name().clone()).into()),
         };
         agents.insert(node.clone(), agent.clone());

@@ -13,6 +13,7 @@ use crate::{
         observed::{Observed, ObservedNode},
         state_disk,
     },
+    state::retired::Retired,
 };
 use futures_util::{future::join_all, stream, stream::StreamExt as _};
 use std::{
@@ -150,11 +151,12 @@ pub(crate) async fn settled(
     let (mut observed, agents) = observe(layout, Some(operator), Agents::new()).await?;
     let findings = network::inspect(&desired.network).await;
     (observed.network_drift, observed.network_warnings) = (findings.drift, findings.warnings);
-    with_engines(observed, &agents, record, desired, events).await
+    with_engines(layout, observed, &agents, record, desired, events).await
 }
 
 /// Adds the membership and the settled state of the engines to an observation of the machines.
 pub(crate) async fn with_engines(
+    layout: &Layout,
     mut observed: Observed,
     agents: &Agents,
     record: &Record,
@@ -166,6 +168,7 @@ pub(crate) async fn with_engines(
         settle_engines(&mut observed, &record.members, agents, events).await;
     }
     observed.members.clone_from(&record.members);
+    observed.due_keys = Retired::load(layout)?.due_keys;
     crate::apply::replace::observe(&mut observed, agents).await;
     observed.leaving.clone_from(&record.leaving);
     losses(&mut observed, agents, desired).await;

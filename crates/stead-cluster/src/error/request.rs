@@ -133,6 +133,11 @@ pub enum RequestError {
     )]
     MetalDelete(ClusterName),
     #[error(
+        "cannot wipe the disks of {node}, because {reason}; try again once it is running, or leave it out of `--erase` to \
+         remove it with its disks unchanged"
+    )]
+    MetalWipe { node: NodeName, reason: &'static str },
+    #[error(
         "{0} is missing, and the running machines would not trust a new CA; restore the file, or move its directory \
          away to replace the CA and then reboot every machine"
     )]

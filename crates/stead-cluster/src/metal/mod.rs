@@ -13,6 +13,7 @@ mod netboot;
 pub(crate) mod nodes;
 mod prepare;
 mod published;
+pub(crate) mod retirement;
 mod target;
 #[cfg(test)]
 mod tests;

@@ -139,7 +139,7 @@ impl Netboot {
         };
         let (count, image_bytes) =
             (machines.len(), machines.first().map_or(0, |machine| machine.image.size()));
-        let delivered = host.metal().join(format!("{name}.given.json"));
+        let delivered = published::deliveries(host, &name);
         let inventory = Arc::new(Mutex::new(Inventory::open(machines, &delivered, &reissue, every_time)?));
         let server = Server::bind(settings.clone(), Arc::clone(&inventory), boot_events).await?;
         inventory.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
@@ -221,6 +221,8 @@ async fn follow(
     let (mut loaded, mut last_error) = (Vec::new(), None);
     loop {
         let load = async {
+            let retired = published::retired_macs(layout)?;
+            served.inventory.lock().unwrap_or_else(PoisonError::into_inner).forget(&retired)?;
             let configs = read_published(layout)?;
             if configs != loaded {
                 served.replace(machines(host, &configs, &mut images).await?)?;

@@ -3,26 +3,21 @@
 use super::prepare;
 use crate::{
     ClusterError, Layout,
-    access::{
-        bare_metal::{is_marked_stopping, route_warning, spec},
-        dial::HostDialer,
-    },
+    access::bare_metal::{agent, is_marked_stopping, route_warning, spec},
     apply::{observe, observe::Agents},
     error::RequestError,
     plan::{
         Power,
-        desired::{Desired, agent_address},
+        desired::Desired,
         observed::{Hardware, Observed, ObservedNode},
     },
-    state::identities,
 };
-use std::sync::Arc;
-use stead_agent::Client;
 use stead_core::EngineKind;
 use stead_machine::{MachinePhase, MachineState};
 use stead_spec::{
     NodeSpec,
     agent::{DiskOutcome, NodePhase, NodeStatus},
+    node::RootUpper,
 };
 
 /// Queries the agents of all nodes that have a spec, and returns the clients of those that responded. A node without a
@@ -31,13 +26,11 @@ pub(crate) async fn observe(layout: &Layout, mut known: Agents) -> Result<(Obser
     let (mut observed, mut agents) = (Observed::default(), Agents::new());
     for name in layout.existing_nodes()? {
         let spec = spec(layout, &name)?;
-        if let Some(address) = spec.as_ref().and_then(agent_address) {
-            let agent = match known.remove(&name) {
-                Some(agent) => agent,
-                None => Client::new(&identities::operator(layout)?, &name, address, Arc::new(HostDialer))?,
-            };
-            agents.insert(name.clone(), agent);
-        }
+        let agent = match known.remove(&name) {
+            Some(agent) => Some(agent),
+            None => agent(layout, &name)?,
+        };
+        agents.extend(agent.map(|agent| (name.clone(), agent)));
         observed.nodes.insert(name, ObservedNode { spec, ..ObservedNode::default() });
     }
     observe::query_agents(&mut observed.nodes, &agents).await;
@@ -84,8 +77,10 @@ pub(super) fn describe_machines(observed: &mut Observed, desired: &Desired) {
         });
         node.has_pool =
             node.spec.as_ref().and_then(|spec| spec.engine.as_ref()?.storage_disk.as_ref()).is_some();
-        let is_diskless = node.status.as_ref().is_some_and(is_diskless);
-        node.hardware = Some(Hardware { is_diskless, outdated: Vec::new() });
+        // The status lists only the disks of the node's rules.
+        let has_root_disk = node.spec.as_ref().is_some_and(|spec| spec.root != RootUpper::Tmpfs);
+        let is_diskless = !has_root_disk && node.status.as_ref().is_some_and(is_diskless);
+        node.hardware = Some(Hardware { is_diskless, ..Hardware::default() });
     }
 }
 

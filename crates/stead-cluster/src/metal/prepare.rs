@@ -76,7 +76,7 @@ pub(super) async fn prepare(
         restoring_cluster: None,
         stopped: false,
         default_disks: old.as_ref().is_none_or(|old| old.default_disks),
-        // Stead never deletes the disks of a bare-metal node.
+        // A server's disks are only ever wiped by name.
         unlisted: None,
         image: digest.clone(),
         spec,
@@ -113,6 +113,7 @@ pub(super) async fn prepare(
     let mut configs = Vec::new();
     for (mut spec, node) in specs.into_iter().zip(record.spec.resolve()) {
         adapt_network(&mut spec.network, &record.spec);
+        name_first_address(&mut spec);
         downloads.configure(&mut spec);
         let boot = |mac| BootFile {
             mac,
@@ -127,6 +128,16 @@ pub(super) async fn prepare(
     }
     let version = manifest.engine_version().filter(|_| !engine.is_none()).map(str::to_owned);
     Ok(Prepared { layout, record, configs, version, pki, downloads, is_new: old.is_none() })
+}
+
+/// Makes a control plane's certificate valid for [the address that this host uses](bare_metal::api_address).
+fn name_first_address(spec: &mut NodeSpec) {
+    let first = agent_address(spec).map(|address| address.ip());
+    if let Some(kubernetes) = spec.engine.as_mut().and_then(|engine| engine.kubernetes.as_mut()) {
+        let is_missing = |first: &IpAddr| kubernetes.control_plane && !kubernetes.addresses.contains(first);
+        let missing = first.filter(is_missing);
+        kubernetes.api_names.extend(missing.map(|first| first.to_string()));
+    }
 }
 
 /// Removes the defaults that only suit virtual networks.

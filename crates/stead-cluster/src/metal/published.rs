@@ -7,9 +7,14 @@
 //! served.json                     written by the server: the labels of the configurations that it has loaded
 //! ```
 
-use crate::{ClusterError, Host, Layout, Record, access::bare_metal, plan};
+use crate::{ClusterError, Host, Layout, Record, access::bare_metal, plan, state::retired::Retired};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    path::PathBuf,
+    time::Duration,
+};
 use stead_core::{
     Digest, ImageName, MacAddress, NodeName,
     format::{Format, Stored},
@@ -159,6 +164,24 @@ impl Stored for Served {
 /// Returns the lock that the server for a cluster, or for a directory of specs, holds while it runs.
 pub(super) fn server_lock(host: &Host, name: &str) -> PathBuf {
     host.metal().join(format!("{name}.lock"))
+}
+
+/// Returns the file in which a server records the specs that it has delivered.
+pub(super) fn deliveries(host: &Host, name: &str) -> PathBuf {
+    host.metal().join(format!("{name}.given.json"))
+}
+
+/// Returns the MAC addresses of the retired servers that have not been added again.
+pub(super) fn retired_macs(layout: &Layout) -> Result<BTreeSet<MacAddress>, ClusterError> {
+    let mut macs = Retired::load(layout)?.macs;
+    if !macs.is_empty() {
+        for node in layout.existing_nodes()? {
+            if let Some(config) = NodeConfig::read(layout, &node)? {
+                macs.remove(&config.boot.mac);
+            }
+        }
+    }
+    Ok(macs)
 }
 
 pub(super) fn is_served(host: &Host, layout: &Layout) -> bool {

@@ -8,6 +8,7 @@ use super::{
     prepare::{Prepared, desired, prepare},
     published,
     published::NodeConfig,
+    retirement,
 };
 use crate::{
     Cluster, ClusterError, Events, Plan,
@@ -144,6 +145,15 @@ impl MetalCluster {
                     .events
                     .warning(format!("{node} does not respond; check that it is powered off"));
             }
+            Action::Wipe { node, disks } => {
+                let nodes = &self.steps.nodes;
+                retirement::wipe(&nodes.agent(node).await?, disks, &nodes.events).await?;
+            }
+            Action::Delete { .. } => {
+                self.steps.act(action).await?;
+                let Cluster { host, layout, .. } = &self.steps.nodes.cluster;
+                retirement::forget_deliveries(host, layout)?;
+            }
             Action::Start { node, initialises } => self.start(node, *initialises).await?,
             Action::AwaitAgent { node } | Action::AwaitServices { node } => {
                 self.steps.act(action).await?;
@@ -181,8 +191,9 @@ impl Target for MetalCluster {
                 engine.role = if label.initialises { EngineRole::Init } else { EngineRole::Join };
             }
         }
-        let MemberSteps { nodes: NodeSteps { desired, events, .. }, record, .. } = &mut self.steps;
-        observe::with_engines(observed, &agents, record.get_mut(), desired, events).await
+        let MemberSteps { nodes: NodeSteps { cluster, desired, events, .. }, record, .. } = &mut self.steps;
+        retirement::observe(desired, &agents, &mut observed).await?;
+        observe::with_engines(&cluster.layout, observed, &agents, record.get_mut(), desired, events).await
     }
 
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {

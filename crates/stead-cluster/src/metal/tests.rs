@@ -13,7 +13,7 @@ use crate::{
     plan,
     plan::{
         Action,
-        check::check,
+        check::{Flaw, check},
         desired::Desired,
         observed::{Observed, ObservedNode},
     },
@@ -25,6 +25,7 @@ use stead_spec::{
     agent::{
         DiskOutcome, DiskStatus,
         EngineState::{self, Offline, Online, Starting, Waiting},
+        KeyScope,
     },
     metal::cmdline,
 };
@@ -136,6 +137,56 @@ fn outdated_nodes_must_restart_one_at_a_time() {
     assert_eq!(Vec::from_iter(plan.started()), [&name("node2"), &name("node3")]);
     let mut stops = plan.steps.iter().filter(|step| matches!(step.action, Action::Stop { .. }));
     assert!(!stops.nth(1).unwrap().after.is_empty(), "{plan}");
+}
+
+/// Returns a running rack whose cluster file has lost its last node.
+fn shrunk(engine: EngineKind, last: Option<EngineState>) -> (Desired, Observed) {
+    let (mut desired, _, mut observed) =
+        rack(engine, [Some(Online), Some(Online), last], &["node1", "node2", "node3"]);
+    desired.nodes.pop();
+    describe_machines(&mut observed, &desired);
+    (desired, observed)
+}
+
+#[test]
+fn only_a_named_server_is_wiped_and_only_after_its_removal() {
+    let (mut desired, mut observed) = shrunk(EngineKind::Incus, Some(Online));
+    let unnamed = plan::plan(&desired, &observed);
+    assert_eq!(check(&unnamed, &desired, &observed), Ok(()));
+    assert!(unnamed.deletes.is_empty() && unnamed.warnings[0].contains("`--erase node3`"), "{unnamed}");
+
+    let last = name("node3");
+    observed.nodes.get_mut(&last).unwrap().hardware.as_mut().unwrap().disks_to_wipe = vec!["SSD-3".into()];
+    let plan = plan::plan(&desired, &observed);
+    let wrong = Err(Flaw::WrongWipe { node: last.clone() });
+    assert_eq!(check(&plan, &desired, &observed), wrong);
+    desired.consent.erase.insert(last);
+    assert_eq!(check(&plan, &desired, &observed), Ok(()));
+    assert_eq!(check(&unnamed, &desired, &observed), wrong);
+    assert!(plan.warnings.is_empty() && plan.to_string().contains("deletes on node3: disk SSD-3"), "{plan}");
+
+    let mut early = plan.clone();
+    early.steps.iter_mut().find(|step| matches!(step.action, Action::Wipe { .. })).unwrap().after.clear();
+    assert!(check(&early, &desired, &observed).is_err());
+}
+
+#[test]
+fn kubernetes_replaces_the_keys_of_a_removed_server_also_after_an_interruption() {
+    for state in [Some(Online), None] {
+        let (desired, mut observed) = shrunk(EngineKind::Kubernetes, state);
+        let plan = plan::plan(&desired, &observed);
+        assert_eq!(check(&plan, &desired, &observed), Ok(()));
+        assert_eq!(changes(&plan).last().unwrap(), "replace the CA of the client certificates");
+
+        observed.nodes.remove(&name("node3"));
+        observed.members.remove(&name("node3"));
+        let idle = plan::plan(&desired, &observed);
+        assert!(idle.is_empty(), "{idle}");
+        observed.due_keys = Some(KeyScope::All);
+        assert_eq!(check(&idle, &desired, &observed), Err(Flaw::KeysStayTrusted));
+        let resumed = plan::plan(&desired, &observed);
+        assert_eq!((check(&resumed, &desired, &observed), changes(&resumed).len()), (Ok(()), 1));
+    }
 }
 
 #[test]

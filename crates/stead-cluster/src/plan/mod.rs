@@ -15,6 +15,7 @@ pub(crate) mod own_binaries;
 mod planner;
 mod power;
 mod repair;
+mod retirement;
 pub mod state_disk;
 mod steps;
 pub mod summary;

@@ -8,7 +8,7 @@ use stead_machine::{MachinePhase, MachineState, NodeMachine};
 use stead_network::HostNetworkSpec;
 use stead_spec::{
     NodeSpec,
-    agent::{EngineState, NodePhase, NodeStatus},
+    agent::{EngineState, KeyScope, NodePhase, NodeStatus},
 };
 
 /// The observed state of a cluster.
@@ -36,6 +36,9 @@ pub struct Observed {
     /// The ephemeral instances of all members. Only read for a clean stop.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ephemeral: Vec<Deletion>,
+    /// The Kubernetes keys that a retired server knew, and that have not been replaced yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub due_keys: Option<KeyScope>,
 }
 
 /// The observed state of one node.
@@ -82,6 +85,9 @@ pub struct Hardware {
     pub is_diskless: bool,
     /// How the image and the spec that the node has booted differ from the desired ones.
     pub outdated: Vec<String>,
+    /// The disks of a surplus server that the user has named with `--erase`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks_to_wipe: Vec<String>,
 }
 
 impl Observed {
@@ -112,7 +118,10 @@ impl ObservedNode {
             let name = file.strip_suffix(".raw").unwrap_or(file).to_owned();
             Deletion { node: node.clone(), kind: DeletionKind::Disk, name }
         };
-        files.into_iter().map(disk).collect()
+        files.into_iter().chain(self.disks_to_wipe().iter().map(String::as_str)).map(disk).collect()
+    }
+    pub(crate) fn disks_to_wipe(&self) -> &[String] {
+        self.hardware.as_ref().map_or(&[], |hardware| &hardware.disks_to_wipe)
     }
     /// Returns whether the node is shutting down or rebooting, or has been asked to.
     pub fn is_stopping(&self) -> bool {

@@ -6,14 +6,14 @@
 //!    the others via an online member.
 //! 3. Remove surplus members that are down, because they count as missing voters.
 //! 4. Restart members one at a time while all others are online. The database leader goes last.
-//! 5. Evacuate, remove and delete the remaining surplus nodes.
+//! 5. Evacuate, remove and delete the remaining surplus nodes. Replace the keys that surplus servers knew.
 //! 6. Wait until all members are online together.
 //!
 //! On Kubernetes, control planes come before workers, because only control planes handle joins and store the cluster's
 //! state. Members are drained before a restart.
 
 use super::{
-    Plan, deletions, power,
+    Plan, deletions, power, retirement,
     steps::{Action, NetworkChange, Step, StepId, StopMode},
     summary,
     view::{Membership, View, is_worker},
@@ -122,7 +122,8 @@ impl Plan {
                 None => {
                     let mut after: Vec<StepId> =
                         step.after.iter().filter_map(|id| renumbered.get(id).copied()).collect();
-                    if matches!(&step.action, Action::Stop { node, .. } if deleted.contains(node)) {
+                    if matches!(&step.action, Action::Stop { node, .. } | Action::Wipe { node, .. } if deleted.contains(node))
+                    {
                         after.extend(&removals);
                     }
                     self.push(step.action, &after)
@@ -449,7 +450,11 @@ impl<'a> Planner<'a> {
         for at in rolls {
             ends = vec![self.roll(at, &ends)];
         }
-        let ends = self.removals(&ends, through.as_ref(), &removed);
+        let mut ends = self.removals(&ends, through.as_ref(), &removed);
+        let due = retirement::due_keys(self.observed, self.plan.deleted());
+        if let Some((scope, through)) = due.zip(through).filter(|_| self.plan.engine.has_control_planes()) {
+            ends = vec![self.push(Action::ReplaceKeys { through, scope }, &ends)];
+        }
         self.steady(&ends);
     }
 
@@ -651,6 +656,12 @@ impl<'a> Planner<'a> {
                 let worker = seen.is_some_and(is_worker);
                 let evacuate = Action::Evacuate { node: node.clone(), through: through.clone(), worker };
                 last = vec![self.push(evacuate, &last)];
+            }
+            let seen = &self.observed.nodes[&node];
+            self.plan.warnings.extend(retirement::warnings(&node, seen));
+            if !seen.disks_to_wipe().is_empty() {
+                let wipe = Action::Wipe { node: node.clone(), disks: seen.disks_to_wipe().to_vec() };
+                last = vec![self.push(wipe, &last)];
             }
             // Nodes with an engine are killed, because their data has been evacuated and the engine may ignore a clean
             // stop while it resets. Nodes without an engine are stopped cleanly, because their services may have work

@@ -4,6 +4,7 @@ use super::RebootOptions;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use stead_core::{Digest, NodeName};
+use stead_spec::agent::KeyScope;
 
 /// A step's number in its plan, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -133,6 +134,14 @@ pub enum Action {
         /// The member that handles the request.
         through: NodeName,
     },
+    /// Stops the services of a server that has left the cluster, and overwrites its disks.
+    Wipe { node: NodeName, disks: Vec<String> },
+    /// Replaces the Kubernetes keys that retired servers knew.
+    ReplaceKeys {
+        /// The control plane that generates the keys.
+        through: NodeName,
+        scope: KeyScope,
+    },
     /// Deletes all files of a stopped node, including its disks.
     Delete { node: NodeName },
     /// Waits until all services are running on all members, and all members report being online at the same time.
@@ -172,6 +181,7 @@ impl Action {
             | Self::StopWorkloads { .. }
             | Self::StopServices { .. }
             | Self::AwaitPeers { .. }
+            | Self::ReplaceKeys { .. }
             | Self::AwaitSteady { .. } => None,
             Self::Stop { node, .. }
             | Self::Start { node, .. }
@@ -189,6 +199,7 @@ impl Action {
             | Self::Join { node, .. }
             | Self::Evacuate { node, .. }
             | Self::Remove { node, .. }
+            | Self::Wipe { node, .. }
             | Self::Delete { node } => Some(node),
         }
     }
@@ -199,6 +210,7 @@ impl Action {
             | Self::Readmit { through, .. }
             | Self::Join { through, .. }
             | Self::Evacuate { through, .. }
+            | Self::ReplaceKeys { through, .. }
             | Self::Remove { through, .. } => Some(through),
             _ => None,
         }

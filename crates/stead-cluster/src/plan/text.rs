@@ -6,6 +6,7 @@ use super::{
 };
 use std::fmt;
 use stead_core::{EngineKind, NodeName};
+use stead_spec::agent::KeyScope;
 
 /// Maximum width of the description column. Longer descriptions overflow it.
 const MAX_WIDTH: usize = 72;
@@ -117,6 +118,13 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
         }
         Action::Remove { node, through } => {
             format!("{node}: force removal from {engine} through {through}")
+        }
+        Action::Wipe { node, disks } => format!("{node}: wipe {}", disks.join(", ")),
+        Action::ReplaceKeys { scope: KeyScope::Clients, .. } => {
+            "replace the CA of the client certificates".into()
+        }
+        Action::ReplaceKeys { scope: KeyScope::All, .. } => {
+            "replace the CAs of all clients, and the service account key".into()
         }
         Action::Delete { node } => format!("{node}: delete"),
         Action::AwaitSteady { .. } => "wait until all members are online".into(),

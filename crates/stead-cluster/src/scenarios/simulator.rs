@@ -511,6 +511,9 @@ impl Simulator {
                 }
                 self.remember(node);
             }
+            Action::Wipe { .. } | Action::ReplaceKeys { .. } => {
+                unreachable!("simulated nodes are not servers")
+            }
             Action::SetRoutes { .. } => unreachable!("simulated nodes report no routes"),
             Action::RenewCertificate { .. } => unreachable!("simulated nodes report no certificates"),
             Action::Replace { .. } => unreachable!("simulated clusters have no own binaries"),

@@ -11,7 +11,6 @@ use crate::{
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 use stead_agent::{Client, Dial};
 use stead_core::{ClusterName, EngineKind, NodeName};
-use stead_files::state;
 
 #[derive(Debug)]
 pub struct BareMetal;
@@ -69,10 +68,7 @@ impl Site for BareMetal {
     }
 
     fn delete_node<'a>(&self, layout: &'a Layout, node: &'a NodeName) -> Outcome<'a, &'static str> {
-        Box::pin(async move {
-            state::remove_tree(&layout.node(node))?;
-            Ok("removed; its disks are unchanged")
-        })
+        Box::pin(async move { metal::retirement::forget(layout, node).map(|()| "removed") })
     }
 
     fn plan_up<'a>(

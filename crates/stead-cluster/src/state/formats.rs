@@ -3,6 +3,7 @@
 //! Most readers recreate a missing or damaged state file, which would destroy a newer release's state. Commands
 //! therefore check all of a cluster's files here before they change anything.
 
+use super::retired::Retired;
 use crate::{ClusterError, Layout, Record};
 use stead_agent::Identity;
 use stead_files::state::refuse_newer;
@@ -14,6 +15,7 @@ pub fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
     refuse_newer::<Record>(&layout.record())?;
     refuse_newer::<Identity>(&layout.operator())?;
     refuse_newer::<super::faults::FaultList>(&layout.faults())?;
+    refuse_newer::<Retired>(&Retired::path(layout))?;
     stead_network::refuse_newer(&layout.network())
         .map_err(|e| ClusterError::Network { cluster: layout.cluster().clone(), source: Box::new(e) })?;
     for node in layout.existing_nodes()? {

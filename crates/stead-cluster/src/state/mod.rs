@@ -9,4 +9,5 @@ pub mod lock;
 pub mod origin;
 pub mod previous_logs;
 pub(crate) mod record;
+pub mod retired;
 pub mod volumes;

@@ -15,10 +15,12 @@
 pub mod join_timeouts;
 
 use crate::services::Supervisor;
-use std::{error::Error, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, error::Error, pin::Pin, sync::Arc, time::Duration};
+use stead_core::NodeName;
 use stead_spec::agent::{
-    Access, AccessRequest, EngineStatus, InstanceStatus, JoinRequest, JoinTokenRequest, Readiness,
-    ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, Token,
+    Access, AccessRequest, EngineStatus, InstallKeysRequest, InstanceStatus, JoinRequest, JoinTokenRequest,
+    NewKeysRequest, Readiness, ReconcileReport, ReconcileRequest, RemoveMemberRequest, ResetRequest,
+    RestoreMemberRequest, Token,
 };
 
 /// A boxed future returned by an [`Engine`] method.
@@ -98,6 +100,19 @@ pub trait Engine: Send + Sync {
     /// waits for a token; or it restores the cluster from the backup and becomes the only member.
     fn reset<'a>(&'a self, _: &'a ResetRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("be reset"))))
+    }
+
+    /// Generates keys to replace those that a retired server knew, and returns a token for each member. Changes nothing.
+    fn new_keys<'a>(
+        &'a self,
+        _: &'a NewKeysRequest,
+    ) -> EngineFuture<'a, Result<BTreeMap<NodeName, Token>, EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("replace its keys"))))
+    }
+
+    /// Performs one stage of replacing the keys, and returns once the node is an online member again.
+    fn install_keys<'a>(&'a self, _: &'a InstallKeysRequest) -> EngineFuture<'a, Result<(), EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("replace its keys"))))
     }
 
     /// Stops this node's workloads in such a way that they start again when the engine does. This is called before a

@@ -48,6 +48,9 @@ pub struct JoinToken {
 pub struct NodeIdentity {
     /// The cluster's CA.
     pub ca: String,
+    /// The CAs of client certificates, if they differ from `ca`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_ca: Option<String>,
     /// The kubelet's client certificate.
     pub kubelet: Pair,
     /// The kubelet's serving certificate.
@@ -104,6 +107,7 @@ mod tests {
             control_planes: vec!["10.0.0.2:6443".parse().unwrap()],
             identity: NodeIdentity {
                 ca: "CA".into(),
+                client_ca: None,
                 kubelet: pair(),
                 kubelet_server: pair(),
                 proxy: pair(),

@@ -3,3 +3,4 @@
 pub mod access;
 pub mod join_token;
 pub mod pki;
+pub mod replacement;

@@ -40,6 +40,7 @@ fn failed(action: &'static str, subject: &str) -> impl FnOnce(rcgen::Error) -> P
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pair {
+    /// While a CA is being replaced, the other trusted certificates follow that of the key.
     pub certificate: String,
     /// The private key, in PKCS #8 format.
     pub key: String,
@@ -57,6 +58,9 @@ impl std::fmt::Debug for Pair {
 pub struct ClusterKeys {
     /// Signs the certificates of components and nodes.
     pub ca: Pair,
+    /// Signs their client certificates instead, once a server has been retired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_ca: Option<Pair>,
     /// Signs the certificates of etcd and its clients, so that no other certificate can access the database.
     pub etcd_ca: Pair,
     /// Signs the API server's client certificate for extension API servers.
@@ -93,11 +97,17 @@ impl ClusterKeys {
         let accounts = key("service accounts")?;
         Ok(Self {
             ca: authority("kubernetes", now)?,
+            client_ca: None,
             etcd_ca: authority("etcd-ca", now)?,
             front_proxy_ca: authority("front-proxy-ca", now)?,
             service_accounts: Pair { certificate: accounts.public_key_pem(), key: accounts.serialize_pem() },
             encryption,
         })
+    }
+
+    /// Returns the CA that signs client certificates.
+    pub fn clients(&self) -> &Pair {
+        self.client_ca.as_ref().unwrap_or(&self.ca)
     }
 }
 
@@ -168,7 +178,7 @@ pub fn request(name: &str) -> Result<(String, String), PkiError> {
     Ok((key.serialize_pem(), request))
 }
 
-fn authority(name: &str, now: OffsetDateTime) -> Result<Pair, PkiError> {
+pub(super) fn authority(name: &str, now: OffsetDateTime) -> Result<Pair, PkiError> {
     let key = key(name)?;
     let mut params = params(name, None, now, CA_VALIDITY);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

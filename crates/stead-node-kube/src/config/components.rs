@@ -64,6 +64,11 @@ pub struct Context<'a> {
     pub facts: &'a NodeFacts,
 }
 
+/// The name of the client CA's files in the PKI directory. Its `.crt` file has every CA that is trusted for clients.
+pub const CLIENT_CA: &str = "stead-client-ca";
+/// The file with only the certificate of the client CA's key, as the controller manager requires it.
+pub const CLIENT_SIGNER: &str = "stead-client-signer.crt";
+
 /// A file's path and contents. The file is only readable by root.
 pub type ConfigFile = (String, String);
 
@@ -280,8 +285,6 @@ impl Context<'_> {
             ("cluster-cidr", joined(&self.spec.pod_cidrs)),
             ("service-cluster-ip-range", joined(&self.spec.service_cidrs)),
             ("cluster-name", self.cluster.to_string()),
-            ("cluster-signing-cert-file", format!("{pki}/ca.crt")),
-            ("cluster-signing-key-file", format!("{pki}/ca.key")),
             ("cluster-signing-duration", format!("{}h", pki::LEAF_VALIDITY.whole_hours())),
             ("controllers", "*,bootstrapsigner,tokencleaner".into()),
             ("root-ca-file", format!("{pki}/ca.crt")),
@@ -292,6 +295,7 @@ impl Context<'_> {
             ("kube-api-qps", "200".into()),
             ("kube-api-burst", "400".into()),
         ]));
+        defaults.extend(self.signing_arguments());
         // The argument for a single IP family and those that name a family exclude each other.
         if self.user_argument(Component::ControllerManager, "node-cidr-mask-size").is_none() {
             for range in &self.spec.pod_cidrs {
@@ -304,6 +308,30 @@ impl Context<'_> {
             }
         }
         self.service(CONTROLLER_MANAGER, Component::ControllerManager, defaults, &[API_SERVER])
+    }
+
+    /// Returns the controller manager's arguments for signing certificates. Those for all signers and those for a single
+    /// signer exclude each other.
+    fn signing_arguments(&self) -> Arguments {
+        let servers = ["ca.crt".to_owned(), "ca.key".to_owned()];
+        let clients = [CLIENT_SIGNER.to_owned(), format!("{CLIENT_CA}.key")];
+        let has_own = self.user_argument(Component::ControllerManager, "cluster-signing-cert-file").is_some();
+        let signers = match self.facts.has_client_ca() && !has_own {
+            false => vec![("", &servers)],
+            true => vec![
+                ("kube-apiserver-client-", &clients),
+                ("kubelet-client-", &clients),
+                ("kubelet-serving-", &servers),
+                ("legacy-unknown-", &servers),
+            ],
+        };
+        let mut all = Arguments::new();
+        for (signer, files) in signers {
+            for (kind, file) in ["cert", "key"].into_iter().zip(files) {
+                all.insert(format!("cluster-signing-{signer}{kind}-file"), format!("{}/{file}", paths::PKI));
+            }
+        }
+        all
     }
 
     /// Returns the kube-scheduler service.
@@ -362,12 +390,13 @@ impl Context<'_> {
     /// Returns the kubelet's configuration file.
     pub fn kubelet_file(&self) -> ConfigFile {
         let taint = |t: &Taint| json!({ "key": t.key, "value": t.value, "effect": t.effect.to_string() });
+        let client_ca = if self.facts.has_client_ca() { CLIENT_CA } else { "ca" };
         let mut document = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
             "authentication": {
                 "anonymous": { "enabled": false },
                 "webhook": { "enabled": true },
-                "x509": { "clientCAFile": format!("{}/ca.crt", paths::PKI) },
+                "x509": { "clientCAFile": format!("{}/{client_ca}.crt", paths::PKI) },
             },
             "authorization": { "mode": "Webhook" },
             "cgroupDriver": "cgroupfs",

@@ -2,12 +2,13 @@
 //!
 //! Most functions return file contents as values, which [`write`] then installs.
 
-use super::components::{ConfigFile, Context, LOCAL_API_PORT, kubeconfig};
+use super::components::{CLIENT_CA, CLIENT_SIGNER, ConfigFile, Context, LOCAL_API_PORT, kubeconfig};
 use crate::{
     api::objects::Kubeconfig,
     certificates::{
         join_token::NodeIdentity,
         pki::{ClusterKeys, Pair, PkiError, Secret, Subject},
+        replacement::blocks,
     },
     paths,
 };
@@ -19,8 +20,9 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_agent::Identity;
-use stead_core::NodeName;
+use stead_core::{NodeName, format};
 use stead_init::sys::files;
+use stead_os::ignore_missing;
 use stead_spec::kubernetes::API_PORT;
 use time::OffsetDateTime;
 
@@ -74,12 +76,15 @@ pub fn control_plane(
     let local = |name: &'static str| Subject::server(name, vec!["localhost".into()], loopback.into());
     let issue = |authority: &Pair, subject: &Subject<'_>| authority.issue(subject, now);
     let mut all = cluster_keys(keys);
-    all.push((pki("clients.crt"), format!("{}{}", keys.ca.certificate, operators.unwrap_or_default())));
+    all.push((
+        pki("clients.crt"),
+        format!("{}{}", keys.clients().certificate, operators.unwrap_or_default()),
+    ));
     all.extend(pair("apiserver", &issue(&keys.ca, &Subject::server("kube-apiserver", names, addresses))?));
     for (name, authority, subject) in [
         (
             "apiserver-kubelet-client",
-            &keys.ca,
+            keys.clients(),
             Subject::client("kube-apiserver-kubelet-client", Some(MASTERS)),
         ),
         ("apiserver-etcd-client", &keys.etcd_ca, Subject::client("kube-apiserver-etcd-client", None)),
@@ -99,7 +104,7 @@ pub fn control_plane(
         ("controller-manager", "system:kube-controller-manager", None),
         ("scheduler", "system:kube-scheduler", None),
     ] {
-        all.extend(pair(name, &issue(&keys.ca, &Subject::client(user, group))?));
+        all.extend(pair(name, &issue(keys.clients(), &Subject::client(user, group))?));
         let config = kubeconfig(
             &server,
             &pki("ca.crt"),
@@ -113,9 +118,13 @@ pub fn control_plane(
 }
 
 /// Returns the files that store the cluster's keys, which [`keys`] reads back.
-pub fn cluster_keys(keys: &ClusterKeys) -> Vec<ConfigFile> {
+fn cluster_keys(keys: &ClusterKeys) -> Vec<ConfigFile> {
     let mut all: Vec<ConfigFile> = Vec::new();
     all.extend(pair("ca", &keys.ca));
+    if let Some(clients) = &keys.client_ca {
+        all.extend(pair(CLIENT_CA, clients));
+        all.extend(blocks(&clients.certificate).next().map(|signer| (pki(CLIENT_SIGNER), signer)));
+    }
     all.extend(pair("etcd/ca", &keys.etcd_ca));
     all.extend(pair("front-proxy-ca", &keys.front_proxy_ca));
     all.push((pki("sa.pub"), keys.service_accounts.certificate.clone()));
@@ -134,6 +143,47 @@ pub fn cluster_keys(keys: &ClusterKeys) -> Vec<ConfigFile> {
 /// The configuration for encrypting Secrets in etcd.
 const ENCRYPTION: &str = "/etc/kubernetes/encryption.json";
 
+/// The keys with which a control plane starts next. This file takes precedence over those of [`cluster_keys`], because it
+/// can be replaced atomically.
+const NEXT_KEYS: &str = "stead-next-keys.json";
+
+/// Makes [`keys`] return these keys. Blocks on I/O.
+pub fn set_next_keys(keys: &ClusterKeys) -> Result<(), (PathBuf, io::Error)> {
+    let json = format::encode(keys).map_err(|e| (PathBuf::from(pki(NEXT_KEYS)), e.into()))?;
+    write(&[(pki(NEXT_KEYS), json.to_string())])?;
+    match keys.client_ca {
+        Some(_) => Ok(()),
+        None => {
+            [format!("{CLIENT_CA}.crt"), format!("{CLIENT_CA}.key")].iter().try_for_each(|name| remove(name))
+        }
+    }
+}
+
+/// Call this once the files of a control plane have been written. Blocks on I/O.
+pub fn forget_next_keys() -> Result<(), (PathBuf, io::Error)> {
+    remove(NEXT_KEYS)
+}
+
+fn remove(name: &str) -> Result<(), (PathBuf, io::Error)> {
+    ignore_missing(fs::remove_file(pki(name))).map_err(|e| (pki(name).into(), e))
+}
+
+/// Returns the file with the CAs that the kubelet trusts for clients.
+pub fn client_ca(certificates: String) -> ConfigFile {
+    (pki(&format!("{CLIENT_CA}.crt")), certificates)
+}
+
+/// Returns whether the file of [`client_ca`] exists. Blocks on I/O.
+pub fn has_client_ca() -> bool {
+    Path::new(&pki(&format!("{CLIENT_CA}.crt"))).exists()
+}
+
+/// Reads the CAs that the kubelet trusts for clients. Blocks on I/O.
+pub fn client_cas() -> Result<String, (PathBuf, io::Error)> {
+    let path = pki(&format!("{}.crt", if has_client_ca() { CLIENT_CA } else { "ca" }));
+    fs::read_to_string(&path).map_err(|e| (path.into(), e))
+}
+
 /// Issues a node's certificates. This runs on a control plane.
 pub fn identity(
     keys: &ClusterKeys,
@@ -146,20 +196,19 @@ pub fn identity(
         Subject { group: Some(NODES), ..Subject::server(&user, vec![node.to_string()], addresses.to_vec()) };
     Ok(NodeIdentity {
         ca: keys.ca.certificate.clone(),
-        kubelet: keys.ca.issue(&Subject::client(&user, Some(NODES)), now)?,
+        client_ca: keys.client_ca.as_ref().map(|clients| clients.certificate.clone()),
+        kubelet: keys.clients().issue(&Subject::client(&user, Some(NODES)), now)?,
         kubelet_server: keys.ca.issue(&server, now)?,
-        proxy: keys.ca.issue(&Subject::client(PROXY_USER, None), now)?,
+        proxy: keys.clients().issue(&Subject::client(PROXY_USER, None), now)?,
     })
 }
 
 /// Returns the credential files that every node needs.
 pub fn node(identity: &NodeIdentity, node: &NodeName) -> Vec<ConfigFile> {
-    let both = |pair: &Pair| format!("{}{}", pair.certificate, pair.key);
     let server = format!("https://127.0.0.1:{LOCAL_API_PORT}");
     let kubelet = paths::kubelet_pem("kubelet-client");
     let mut all = vec![
         (pki("ca.crt"), identity.ca.clone()),
-        (issued("kubelet-client"), both(&identity.kubelet)),
         (issued("kubelet-server"), both(&identity.kubelet_server)),
         (
             format!("{}/kubelet.conf", paths::ETC),
@@ -167,8 +216,20 @@ pub fn node(identity: &NodeIdentity, node: &NodeName) -> Vec<ConfigFile> {
         ),
         proxy_config(),
     ];
-    all.extend(proxy(&identity.proxy));
+    all.extend(clients(identity));
+    all.extend(identity.client_ca.clone().map(client_ca));
     all
+}
+
+/// Returns the client certificates of the kubelet and kube-proxy.
+pub fn clients(identity: &NodeIdentity) -> Vec<ConfigFile> {
+    let mut all = proxy(&identity.proxy);
+    all.push((issued("kubelet-client"), both(&identity.kubelet)));
+    all
+}
+
+fn both(pair: &Pair) -> String {
+    format!("{}{}", pair.certificate, pair.key)
 }
 
 /// Returns kube-proxy's kubeconfig.
@@ -224,6 +285,9 @@ pub fn write(all: &[ConfigFile]) -> Result<(), (PathBuf, io::Error)> {
 /// Reads the cluster's keys on a control plane. Blocks on I/O.
 pub fn keys() -> Result<ClusterKeys, (PathBuf, io::Error)> {
     let read = |path: String| fs::read_to_string(&path).map_err(|e| (PathBuf::from(path), e));
+    if Path::new(&pki(NEXT_KEYS)).exists() {
+        return format::decode(read(pki(NEXT_KEYS))?).map_err(|e| (pki(NEXT_KEYS).into(), e.into()));
+    }
     let both = |certificate: &str, key: &str| {
         Ok(Pair { certificate: read(pki(certificate))?, key: read(pki(key))? })
     };
@@ -232,6 +296,9 @@ pub fn keys() -> Result<ClusterKeys, (PathBuf, io::Error)> {
     let damaged = || (PathBuf::from(ENCRYPTION), io::ErrorKind::InvalidData.into());
     Ok(ClusterKeys {
         ca: both("ca.crt", "ca.key")?,
+        client_ca: has_client_ca()
+            .then(|| both(&format!("{CLIENT_CA}.crt"), &format!("{CLIENT_CA}.key")))
+            .transpose()?,
         etcd_ca: both("etcd/ca.crt", "etcd/ca.key")?,
         front_proxy_ca: both("front-proxy-ca.crt", "front-proxy-ca.key")?,
         service_accounts: both("sa.pub", "sa.key")?,

@@ -1,6 +1,9 @@
 //! Facts about the node that the components' configuration depends on, but that are not in the node spec.
 
-use std::sync::OnceLock;
+use std::sync::{
+    OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
 use stead_core::Bytes;
 use stead_spec::kubernetes::ProxyMode;
 use tokio::sync::OnceCell;
@@ -18,6 +21,8 @@ pub struct NodeFacts {
     pub portmap_nftables: OnceLock<bool>,
     /// Whether the node must use iptables, because the kernel's nftables lacks `fib`.
     pub needs_iptables: OnceLock<bool>,
+    /// Whether the cluster's client certificates have a CA of their own.
+    pub has_client_ca: AtomicBool,
 }
 
 /// The minor version of Kubernetes 1.
@@ -35,6 +40,10 @@ impl Minor {
 impl NodeFacts {
     pub fn portmap_has_nftables(&self) -> bool {
         self.portmap_nftables.get() != Some(&false) && !self.needs_iptables()
+    }
+
+    pub fn has_client_ca(&self) -> bool {
+        self.has_client_ca.load(Ordering::Relaxed)
     }
 
     pub fn needs_iptables(&self) -> bool {

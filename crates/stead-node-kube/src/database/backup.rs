@@ -9,7 +9,7 @@
 //! after a power loss. `replaced/` is kept until the next restore.
 
 use crate::{
-    API_TIMEOUT, Member,
+    Member,
     certificates::pki,
     config::{
         components::{self, ETCD_PORTS},
@@ -32,7 +32,6 @@ use stead_core::format;
 use stead_init::sys::{blocking::blocking, command::run, files};
 use stead_os::Program;
 use stead_spec::agent::BACKUP;
-use tokio::time::timeout;
 
 /// Directories next to [`BACKUP`].
 const NEXT: &str = "next";
@@ -84,13 +83,7 @@ impl Member {
             .await?;
             self.stop_all().await;
         }
-        if timeout(API_TIMEOUT, self.bootstrap()).await.is_ok() {
-            return Ok(());
-        }
-        let me = Arc::clone(self);
-        tokio::spawn(async move { me.bootstrap().await });
-        let (what, reason) = ("the restored control plane to start", self.cached_status().detail);
-        Err(KubernetesError::Timeout { what, timeout: API_TIMEOUT, reason })
+        self.start_again("the restored control plane to start").await
     }
 
     /// Prepares the new database and keys in `next/` without touching the running cluster.
@@ -203,7 +196,7 @@ fn install_prepared(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
     let dir = directory.join(components::ETCD);
     move_in(&next.join(DATABASE), &dir.join(DATABASE), &directory.join(REPLACED).join(DATABASE))
         .map_err(|e| (dir, e))?;
-    credentials::write(&credentials::cluster_keys(&keys))
+    credentials::set_next_keys(&keys)
 }
 
 /// Moves `place` to `old`, then `next` to `place`.

@@ -157,6 +157,16 @@ impl Member {
         }
     }
 
+    /// Like [`Self::bootstrap`], but fails after a timeout. The attempts then continue in the background.
+    pub async fn start_again(self: &Arc<Self>, what: &'static str) -> Result<(), KubernetesError> {
+        if timeout(API_TIMEOUT, self.bootstrap()).await.is_ok() {
+            return Ok(());
+        }
+        let me = Arc::clone(self);
+        tokio::spawn(async move { me.bootstrap().await });
+        Err(KubernetesError::Timeout { what, timeout: API_TIMEOUT, reason: self.cached_status().detail })
+    }
+
     pub fn wait_for_token(&self, reason: &str) {
         self.set(EngineState::Waiting, Some(reason.to_owned()));
     }
@@ -287,6 +297,7 @@ impl Member {
         ));
         files.extend(context.api_files());
         self.write_files(files).await?;
+        blocking(credentials::forget_next_keys).await?;
         self.record_ca(&keys.ca.certificate);
         self.add_services(vec![context.etcd(members, joining)]);
         if let Some((join, own)) = joins.and_then(|t| Some((t, t.control_plane.as_ref()?))) {

@@ -4,5 +4,6 @@ mod bootstrap;
 mod database_watch;
 mod kubeadm;
 mod launch;
+mod new_keys;
 pub mod standalone;
 pub mod termination;

@@ -21,11 +21,12 @@ use stead_init::{
     entropy,
     handle::{Handle, Stop},
     network::routes,
+    power,
 };
 use stead_spec::agent::{
-    AccessRequest, EventKind, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodePhase, NodeStatus, PROTOCOL,
-    PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest, RenewalRequest, ResetRequest,
-    RestoreMemberRequest, ResumeRequest, StopRequest, TrustTokenRequest,
+    AccessRequest, EventKind, FIRST_PROTOCOL, InstallKeysRequest, JoinRequest, JoinTokenRequest,
+    NewKeysRequest, NodePhase, NodeStatus, PROTOCOL, PROTOCOL_HEADER, ReconcileRequest, RemoveMemberRequest,
+    RenewalRequest, ResetRequest, RestoreMemberRequest, ResumeRequest, StopRequest, TrustTokenRequest,
 };
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -161,6 +162,16 @@ impl Api {
                 run_to_completion(async move { engine.reset(&message).await }).await?;
                 Ok(response::empty(StatusCode::NO_CONTENT))
             }
+            Route::NewKeys => {
+                let message: NewKeysRequest = json(request).await?;
+                response::json(&self.engine()?.new_keys(&message).await.map_err(engine_error)?)
+            }
+            Route::InstallKeys => {
+                let message: InstallKeysRequest = json(request).await?;
+                let engine = self.engine()?;
+                run_to_completion(async move { engine.install_keys(&message).await }).await?;
+                Ok(response::empty(StatusCode::NO_CONTENT))
+            }
             Route::Reconcile => {
                 let message: ReconcileRequest = json_up_to(request, MAX_MANIFESTS_JSON).await?;
                 let engine = self.engine()?;
@@ -194,6 +205,12 @@ impl Api {
                 // Finish even if the client disconnects, so that the node knows what it has to undo.
                 let outcome = tokio::spawn(async move { faults.apply(message).await }).await;
                 response::json(&outcome.map_err(internal_error)?.map_err(internal_error)?)
+            }
+            Route::WipeStatus => response::json(&self.handle.wipe().status()),
+            Route::Wipe => {
+                let requested = self.handle.request_wipe(&json(request).await?, power::timeout(&self.handle));
+                requested.map_err(|refusal| ApiError::new(StatusCode::CONFLICT, refusal.to_string()))?;
+                Ok(response::empty(StatusCode::ACCEPTED))
             }
             Route::Reboot => self.stop(json(request).await?, Stop::Reboot),
             Route::Shutdown => self.stop(json(request).await?, Stop::Shutdown),

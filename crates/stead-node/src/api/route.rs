@@ -55,6 +55,10 @@ pub enum Route {
     StopServices,
     /// `POST /v1/engine/reset`
     Reset,
+    /// `POST /v1/engine/new-keys`
+    NewKeys,
+    /// `POST /v1/engine/install-keys`
+    InstallKeys,
     /// `POST /v1/engine/reconcile`
     Reconcile,
     /// `GET /v1/engine/readiness`
@@ -69,6 +73,10 @@ pub enum Route {
     Resume,
     /// `POST /v1/fault`
     Fault,
+    /// `GET /v1/wipe`
+    WipeStatus,
+    /// `POST /v1/wipe`
+    Wipe,
     /// `POST /v1/reboot`
     Reboot,
     /// `POST /v1/shutdown`
@@ -98,6 +106,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
     let allowed = match path {
         "/v1/status" | "/v1/logs" | "/v1/engine" | "/v1/engine/instances" | "/v1/engine/readiness" => "GET",
         "/v1/files" => "GET, PUT",
+        "/v1/wipe" => "GET, POST",
         "/v1/exec"
         | "/v1/engine/join-token"
         | "/v1/engine/join"
@@ -110,6 +119,8 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
         | "/v1/engine/rest"
         | "/v1/engine/stop-services"
         | "/v1/engine/reset"
+        | "/v1/engine/new-keys"
+        | "/v1/engine/install-keys"
         | "/v1/engine/reconcile"
         | "/v1/routes"
         | "/v1/certificate"
@@ -168,12 +179,16 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
                 "/v1/engine/rest" => Route::Rest,
                 "/v1/engine/stop-services" => Route::StopServices,
                 "/v1/engine/reset" => Route::Reset,
+                "/v1/engine/new-keys" => Route::NewKeys,
+                "/v1/engine/install-keys" => Route::InstallKeys,
                 "/v1/engine/reconcile" => Route::Reconcile,
                 "/v1/engine/readiness" => Route::Readiness,
                 "/v1/routes" => Route::Routes,
                 "/v1/certificate" => Route::Certificate,
                 "/v1/resume" => Route::Resume,
                 "/v1/fault" => Route::Fault,
+                "/v1/wipe" if method == "GET" => Route::WipeStatus,
+                "/v1/wipe" => Route::Wipe,
                 "/v1/reboot" => Route::Reboot,
                 "/v1/shutdown" => Route::Shutdown,
                 _ => return Err(RouteError::NotFound),

@@ -13,6 +13,7 @@ use stead_cluster::{
     Cluster, ClusterError, Events, Host, Layout, LockedCluster, Record,
     access::{backup_file, client_env, remote},
     error::{FileProblem, RequestError},
+    state::retired::Retired,
     up,
     up::UpReport,
 };
@@ -90,6 +91,7 @@ pub async fn restore(
     let unfinished = record.restoring.replace(file.to_owned());
     record.restoring_cluster = selected.spec.selected().cloned();
     record.save(layout)?;
+    Retired::mark_keys_restored(layout)?;
     let begin = ResetRequest { from_backup: true, new_keys: false };
     if let Err(e) = agent.reset(&begin).await {
         // The node validates the backup before it changes anything, so after an error it may still be running as

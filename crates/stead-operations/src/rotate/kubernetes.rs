@@ -6,26 +6,19 @@ use std::time::Duration;
 use stead_cluster::{
     ClusterError, Host, Record,
     access::{backup_file::ENGINE_DIR, client_env, remote},
+    apply::kubernetes::keys::{FORGET_CAS, RENEW_TOKENS},
 };
 use stead_os::poll::Poller;
 use stead_spec::agent::{BACKUP, ResetRequest};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Removes what the old keys left in the database. Kubernetes recreates everything but the bootstrap tokens.
-///
-/// The API server only ever adds CAs to `extension-apiserver-authentication`. The copies of `kube-root-ca.crt` would be
-/// updated, but a pod could start before that.
-const CLEAN_UP: &str = r#"
-kubectl --namespace=kube-system delete configmap extension-apiserver-authentication --ignore-not-found --wait=false
+/// Removes what the old CA left in the database. Kubernetes would update the copies of `kube-root-ca.crt`, but a pod could
+/// start before that.
+const FORGET_ROOT_CA: &str = "
 kubectl delete configmaps --all-namespaces --field-selector=metadata.name=kube-root-ca.crt --wait=false
 kubectl --namespace=kube-system delete secrets --field-selector=type=bootstrap.kubernetes.io/token --wait=false
-tokens=$(kubectl get secrets --all-namespaces --field-selector=type=kubernetes.io/service-account-token \
-  --template='{{range .items}}{{if not .immutable}}{{.metadata.namespace}}/{{.metadata.name}} {{end}}{{end}}')
-for token in $tokens; do
-  kubectl --namespace="${token%/*}" patch secret "${token#*/}" --type=merge --patch='{"data": {"token": null}}'
-done
-"#;
+";
 
 /// Restarts one control plane with new keys, and resets the other members so that the next `up` joins them to it. `record`
 /// describes one cluster of the `lab`.
@@ -41,7 +34,7 @@ pub(super) async fn install_keys(host: &Host, record: &Record, lab: &mut Record)
     remote::run(&agent, &["rm", "-r", &backup, &replaced], "").await.map(drop)
 }
 
-/// Runs [`CLEAN_UP`] in each cluster at least once, and retries until `timeout`.
+/// Removes what the old keys left in each cluster's database. Tries at least once, and retries until `timeout`.
 pub(super) async fn clean_up(host: &Host, lab: &Record, timeout: Duration) -> Result<(), ClusterError> {
     let clusters = lab.split();
     let results = join_all(clusters.iter().map(|record| clean_up_cluster(host, record, timeout))).await;
@@ -51,8 +44,9 @@ pub(super) async fn clean_up(host: &Host, lab: &Record, timeout: Duration) -> Re
 async fn clean_up_cluster(host: &Host, record: &Record, timeout: Duration) -> Result<(), ClusterError> {
     let (_, agent) = client_env::api_node(host, &record.spec.name, record).await?;
     let poller = Poller::new(timeout, RETRY_INTERVAL);
+    let script = [FORGET_CAS, FORGET_ROOT_CA, RENEW_TOKENS].concat();
     loop {
-        let result = remote::run(&agent, &["sh", "-e"], CLEAN_UP).await;
+        let result = remote::run(&agent, &["sh", "-e"], &script).await;
         if result.is_ok() || !poller.wait().await {
             return result.map(drop);
         }

@@ -22,6 +22,8 @@
 //! | `POST /v1/engine/rest` | | 204 after stopping the node's workloads until its next boot |
 //! | `POST /v1/engine/stop-services` | [`StopRequest`] | 204 after stopping an Incus or LXD node's services until its next boot |
 //! | `POST /v1/engine/reset` | [`ResetRequest`] | 204 after leaving the cluster or restoring it from a backup |
+//! | `POST /v1/engine/new-keys` | [`NewKeysRequest`] | a [`Token`] for each member |
+//! | `POST /v1/engine/install-keys` | [`InstallKeysRequest`] | 204 once the member is online again |
 //! | `POST /v1/engine/reconcile` | [`ReconcileRequest`] | [`ReconcileReport`] after one attempt to apply everything |
 //! | `GET /v1/engine/readiness` | | [`Readiness`] |
 //! | `GET /v1/engine/instances` | | a list of [`InstanceStatus`] for all members |
@@ -29,17 +31,23 @@
 //! | `POST /v1/routes` | a list of [`SharedRoute`] | 204 after replacing the routes of the node's spec until its next boot |
 //! | `POST /v1/certificate` | [`RenewalRequest`] | 204 once new connections get the certificate |
 //! | `POST /v1/fault` | [`FaultRequest`] | [`FaultOutcome`] |
+//! | `GET /v1/wipe` | | [`WipeStatus`] |
+//! | `POST /v1/wipe` | [`WipeRequest`] | 202; the server then stops its services, wipes its disks and waits for a shutdown |
 //! | `POST /v1/reboot`, `POST /v1/shutdown` | [`StopRequest`] | 202; the services then stop in order |
 //!
 //! Errors use a 4xx or 5xx status with an [`ErrorBody`].
 
 pub mod exits;
 mod kubernetes;
+mod retirement;
 
 pub use crate::faults::{FaultOutcome, FaultRequest, Fired, PodRule, TrafficEffect};
 pub use kubernetes::{
     CrashLoop, FailureCause, NodeSettings, Readiness, ReadinessCheck, ReconcileFailure, ReconcileReport,
     ReconcileRequest, Unready,
+};
+pub use retirement::{
+    InstallKeysRequest, KeyScope, KeyStage, NewKeysRequest, WipeRequest, WipeState, WipeStatus,
 };
 
 use crate::node::SharedRoute;

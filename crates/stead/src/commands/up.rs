@@ -63,7 +63,8 @@ pub struct Up {
     #[arg(long)]
     unit: bool,
     /// Allow the plan to erase the data of these nodes. Without this, `up` refuses to reset a running member, or to
-    /// delete a node that `stead cluster scale` added.
+    /// delete a node that `stead cluster scale` added. A bare-metal server that has left the cluster file gets its disks
+    /// wiped.
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["all", "from"])]
     erase: Vec<NodeName>,
     /// Give a compose project copies of the host's files, as `stead test` does. The suites' libraries pass this.

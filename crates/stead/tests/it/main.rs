@@ -1,5 +1,6 @@
 //! Integration tests of the command line and of the real clusters that it creates.
 
+mod bonded;
 mod chart;
 mod cli;
 mod client;
@@ -36,6 +37,7 @@ mod qemu;
 mod registry;
 mod releases;
 mod remote;
+mod retired_keys;
 mod rootless_build;
 mod scenarios;
 mod snapshot_keys;

@@ -4,6 +4,7 @@
 //! Agents of older images lack the routes for this. Their nodes count as ready once they are online.
 
 mod crash_loop;
+pub mod keys;
 mod readiness;
 
 pub(crate) use crash_loop::watch as watch_crash_loops;

@@ -73,7 +73,7 @@ pub(super) fn check_order(plan: &Plan, observed: &Observed) -> Result<(), Flaw> 
         observed.cluster_of(node).is_some_and(|own| Some(own) != theirs)
     };
     for step in &plan.steps {
-        if let Action::Stop { node, .. } = &step.action
+        if let Action::Stop { node, .. } | Action::Wipe { node, .. } = &step.action
             && others.contains(node)
             && !removals
                 .clone()

@@ -101,6 +101,12 @@ pub enum Flaw {
     StopsMember { step: StepId, node: NodeName },
     #[error("step {step} stops {node} permanently while the removal of a member can still be refused")]
     StopsBeforeRemovals { step: StepId, node: NodeName },
+    #[error(
+        "the plan must wipe exactly the listed disks of {node}, only if it is named, and only after its removal"
+    )]
+    WrongWipe { node: NodeName },
+    #[error("the plan must end by replacing exactly the keys that retired servers knew")]
+    KeysStayTrusted,
     #[error("step {step} removes {node} before the remaining nodes are healthy")]
     RemovesTooEarly { step: StepId, node: NodeName },
 }

@@ -15,6 +15,7 @@
 //! - Machines with data are shut down cleanly. Only nodes that are no longer desired are deleted, after being evacuated
 //!   and stopped.
 //! - A node that keeps running gets exactly its desired Kubernetes binaries. Control planes take them one at a time.
+//! - Only a named, surplus server is wiped. Kubernetes replaces the keys that surplus servers knew.
 //! - In-memory state is saved before its member is stopped.
 //! - The plan lists exactly the instances, volumes and disks that it deletes.
 //! - Every node that starts on a clustered remote is assigned to one of its members. See [`members`].
@@ -27,6 +28,7 @@ pub(crate) mod members;
 mod order;
 mod power;
 mod replacements;
+mod retirement;
 
 pub use flaw::Flaw;
 
@@ -104,6 +106,8 @@ fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(),
     check.replacements()?;
     check.routes()?;
     check.certificates()?;
+    check.wipes()?;
+    check.keys()?;
     check.surplus()
 }
 
@@ -215,10 +219,14 @@ impl<'a> Check<'a> {
             let wanted = self.desired_node(node).is_some();
             match step.action {
                 Action::Stop { .. } => {}
-                Action::Evacuate { .. } | Action::Remove { .. } | Action::Delete { .. } if wanted => {
-                    return Err(Flaw::StillDesired { step: step.id, node: node.clone() });
+                Action::Evacuate { .. }
+                | Action::Remove { .. }
+                | Action::Wipe { .. }
+                | Action::Delete { .. } => {
+                    if wanted {
+                        return Err(Flaw::StillDesired { step: step.id, node: node.clone() });
+                    }
                 }
-                Action::Evacuate { .. } | Action::Remove { .. } | Action::Delete { .. } => {}
                 _ if !wanted => return Err(Flaw::NotDesired { step: step.id, node: node.clone() }),
                 _ => {}
             }

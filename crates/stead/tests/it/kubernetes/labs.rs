@@ -21,7 +21,7 @@ fn up(w: &World, name: &str, lab: &'static str, more: &str) -> Kube {
     Kube::new(w, lab)
 }
 
-pub(super) fn connect(w: &World, lab: &str, arguments: &[&str]) -> Value {
+pub fn connect(w: &World, lab: &str, arguments: &[&str]) -> Value {
     let said = w.stead(&[&["net", "connect", lab, "--json"], arguments].concat());
     serde_json::from_str(&said.stdout).unwrap_or_else(|_| panic!("{said:?}"))
 }
@@ -39,7 +39,7 @@ pub(super) fn await_backends(w: &World, lab: &str, arguments: &[&str], count: us
 }
 
 /// Returns the name and the addresses of the pod of `web` on a node.
-pub(super) fn pod_on(kube: &Kube, node: &str) -> (String, Vec<String>) {
+pub fn pod_on(kube: &Kube, node: &str) -> (String, Vec<String>) {
     let pod = &kube.json(&["get", "pods", "--field-selector", &format!("spec.nodeName={node}")])["items"][0];
     let addresses =
         pod["status"]["podIPs"].as_array().unwrap().iter().map(|ip| ip["ip"].as_str().unwrap().to_owned());

@@ -6,6 +6,7 @@ mod hardware;
 mod operation;
 mod overlays;
 mod racks;
+mod retirement;
 
 use crate::common::{World, decode_output, network::add_namespace, slow_clock};
 use serde_json::Value;

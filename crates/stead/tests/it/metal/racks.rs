@@ -260,7 +260,7 @@ fn a_worker_joins_and_returns_after_a_power_cut() {
 }
 
 /// Timeouts for emulated control planes.
-const SLOW_COMPONENTS: &str = "
+pub(super) const SLOW_COMPONENTS: &str = "
   components:
     etcd: {arguments: {heartbeat-interval: '1000', election-timeout: '10000'}}
     controller_manager: {arguments: {leader-elect-lease-duration: 90s, leader-elect-renew-deadline: 80s, leader-elect-retry-period: 10s}}
