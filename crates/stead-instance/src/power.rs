@@ -46,6 +46,14 @@ pub fn is_due(instance: &Instance) -> bool {
         && !["Running", "Ready", "Frozen"].contains(&instance.status.as_str())
 }
 
+/// Returns whether an instance that should always run has run and is now stopped. The engines record a crash as an ordinary
+/// stop, so only the setting shows the intent.
+pub fn has_ended_despite_autostart(instance: &Instance) -> bool {
+    instance.status == "Stopped"
+        && stead_core::instance::is_true(instance.setting("boot.autostart"))
+        && instance.config.get("volatile.last_state.power").is_some_and(|power| power == "STOPPED")
+}
+
 /// Returns whether the instance was stopped by its member's evacuation. Any other kind of stop sets the instance's last
 /// power state to STOPPED. The engines use the same test when they restore a member
 /// (cmd/incusd/api_cluster_evacuation.go, lxd/api_cluster.go).

@@ -79,6 +79,13 @@ pub enum Downtime {
     Full,
 }
 
+impl Downtime {
+    /// Returns whether a running instance is stopped.
+    pub fn interrupts(self) -> bool {
+        self != Self::None
+    }
+}
+
 /// How a group's instances are distributed across members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]

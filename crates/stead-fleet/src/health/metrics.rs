@@ -6,16 +6,18 @@ use super::{ApiState, Health, Inspection, Pool, Role};
 use jiff::Timestamp;
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// Renders the metrics in the Prometheus text format, version 0.0.4.
-pub fn text(health: &Health, now: Timestamp) -> String {
+/// Renders the metrics in the Prometheus text format, version 0.0.4. Every sample has the label `cluster`.
+pub fn text(health: &Health, cluster: &str, now: Timestamp) -> String {
     let mut text = String::new();
+    let cluster = labels(&[("cluster", cluster)]);
     let mut family = |name: &str, help: &str, samples: Samples| {
         if samples.is_empty() {
             return;
         }
         let _ = writeln!(text, "# HELP stead_fleet_{name} {help}\n# TYPE stead_fleet_{name} gauge");
         for (labels, value) in samples {
-            let _ = writeln!(text, "stead_fleet_{name}{labels} {value}");
+            let comma = if labels.is_empty() { "" } else { "," };
+            let _ = writeln!(text, "stead_fleet_{name}{{{labels}{comma}{cluster}}} {value}");
         }
     };
     let one = |value: String| vec![(String::new(), value)];
@@ -142,7 +144,7 @@ fn labels(pairs: &[(&str, &str)]) -> String {
     let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     let all: Vec<String> =
         pairs.iter().map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect();
-    format!("{{{}}}", all.join(","))
+    all.join(",")
 }
 
 #[cfg(test)]
@@ -177,12 +179,18 @@ mod tests {
             problems: vec![down.clone(), down],
             inspection: Inspection::default(),
         };
-        let text = text(&health, Timestamp::UNIX_EPOCH);
+        let text = text(&health, "lab", Timestamp::UNIX_EPOCH);
         let samples = stead_incus::metrics::parse(text.as_bytes()).unwrap();
         assert_eq!(samples.len(), 6 + 2 + 2 + 2 + 1 + 1 + 2, "{text}");
-        assert!(text.contains(r#"_problem{kind="member-down",level="critical",member="b"} 2"#), "{text}");
-        assert!(text.contains("stead_fleet_member_up{member=\"b\"} 0\n"), "{text}");
-        assert!(text.contains("stead_fleet_member_heartbeat_age_seconds{member=\"a\"} 1.500\n"), "{text}");
+        assert!(
+            text.contains(r#"_problem{kind="member-down",level="critical",member="b",cluster="lab"} 2"#),
+            "{text}"
+        );
+        assert!(text.contains("stead_fleet_member_up{member=\"b\",cluster=\"lab\"} 0\n"), "{text}");
+        assert!(
+            text.contains("stead_fleet_member_heartbeat_age_seconds{member=\"a\",cluster=\"lab\"} 1.500\n"),
+            "{text}"
+        );
         assert!(text.contains(r#"version="6.0\"4""#) && !text.contains("online"), "{text}");
     }
 }

@@ -80,6 +80,8 @@ pub enum Kind {
     LeftoverVolume,
     VolumeMissing,
     VolumeDamaged,
+    VolumeFull,
+    GroupBroken,
     NoRoom,
 }
 

@@ -2,9 +2,9 @@
 //!
 //! The planner and the preflight check of a move share these constraints. Capacity is left to `stead-placement`.
 
-use crate::instance::{project_of, project_or_default};
+use crate::instance::{project_of, project_or_default, units};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use stead_core::instance::{EVACUATE, UNPROTECTED_MOVE, is_true};
 use stead_incus::{
     Client, Error, Feature, Scope,
@@ -25,6 +25,8 @@ pub struct Volumes {
     index: HashSet<(bool, String, String, String)>,
     /// The member, project and full name of each volume of an instance or of its snapshots.
     of_instances: HashSet<[String; 3]>,
+    /// The size in bytes of each custom volume that has one, by member, project and name.
+    sizes: HashMap<[String; 3], u64>,
 }
 
 impl Volumes {
@@ -42,7 +44,9 @@ impl Volumes {
         };
         let record =
             |v: &Volume| [v.location.clone(), project_or_default(&v.project).to_owned(), v.name.clone()];
+        let size = |v: &Volume| Some((record(v), units::bytes(v.config.get("size")?)?));
         Self {
+            sizes: all.iter().filter(|v| v.kind == "custom").filter_map(size).collect(),
             index: all.iter().filter_map(key).collect(),
             of_instances: all.iter().filter(|v| is_instance_volume(v)).map(record).collect(),
         }
@@ -173,6 +177,12 @@ impl ClusterResources {
         others
             .filter_map(|m| Some((MemberName(m.server_name.clone()), self.constraint(instance, m)?)))
             .collect()
+    }
+
+    /// Returns the size in bytes of a custom volume that `instance` mounts from a local pool, if the volume has one.
+    pub fn volume_size(&self, instance: &Instance, pool: &str, source: &str) -> Option<u64> {
+        let key = [&instance.location, self.volume_project(project_of(instance)), base(source)];
+        self.volumes.get(pool)?.sizes.get(&key.map(str::to_owned)).copied()
     }
 
     /// Returns the project that stores the custom volumes of `project`.

@@ -10,6 +10,7 @@ use crate::{
     objective::Objective,
     plan::{GroupReport, Move, Plan, Reason, Violation},
     policy::{GroupMode, GroupStrength, Policy},
+    settings::GroupId,
     snapshot::Snapshot,
 };
 use cluster::{Cluster, Pairs};
@@ -94,6 +95,15 @@ pub fn check_for(
     let end_ppm = Peak::new(&cluster, &shares).ppm();
     report(&cluster, plan, &begin, (begin_ppm, end_ppm), &mut |what| faults.push(Fault { at: None, what }));
     if faults.is_empty() { Ok(()) } else { Err(faults) }
+}
+
+/// Returns the strict groups whose rule the current placement breaks. The snapshot must be valid.
+pub fn broken_groups(snapshot: &Snapshot, policy: &Policy) -> Vec<(GroupId, Violation)> {
+    let of_group = |violation: Violation| match &violation {
+        Violation::Group { group, .. } | Violation::Domains { group, .. } => Some((group.clone(), violation)),
+        Violation::Misplaced { .. } | Violation::Overload { .. } => None,
+    };
+    Cluster::new(snapshot, policy).violations().into_iter().filter_map(of_group).collect()
 }
 
 /// Tracks the highest imbalance of any member.

@@ -109,6 +109,13 @@ fn stopped(instance: &Instance, records: &[ShouldRun], dialect: Dialect) -> Opti
         let next =
             format!("run `{client} start {} --project {}`, which reports why it fails", id.name, id.project);
         Problem::new(Warning, Kind::InstanceStopped, text, next)
+    } else if power::has_ended_despite_autostart(instance) {
+        let text = format!("does not run {id}, which has boot.autostart=true and may have crashed");
+        let [client, name, project] = [dialect.client(), &id.name, &id.project];
+        let next = format!(
+            "run `{client} start {name} --project {project}`; if you stopped it on purpose, set boot.autostart=false"
+        );
+        Problem::new(Warning, Kind::InstanceStopped, text, next)
     } else {
         return None;
     };

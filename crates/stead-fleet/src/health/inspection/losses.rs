@@ -1,19 +1,20 @@
-//! Decides which members and failure domains the cluster can lose.
+//! Decides which members and failure domains the cluster can lose, and which strict groups are broken.
 
 use super::Inspector;
 use crate::{
     health::{Health, Kind, Level, Problem},
-    observe::{GatherOptions, gather, snapshot::snapshot},
+    observe::{Facts, GatherOptions, gather},
 };
 use serde::Serialize;
 use stead_os::chain;
 use stead_placement::{
     Policy, Resource, Snapshot,
+    check::broken_groups,
     loss::{Loss, losses},
     snapshot::{Constraint, InstanceId, MemberName},
 };
 
-const WHAT: &str = "which members can be lost";
+const WHAT: &str = "full volumes, strict groups and which members can be lost";
 /// How many instances a sentence names.
 const MAX_NAMED: usize = 3;
 
@@ -85,8 +86,8 @@ fn names(instances: &[InstanceId]) -> String {
 }
 
 impl Inspector<'_> {
-    /// Observes the members and their instances, for [`add`].
-    pub(super) async fn snapshot(&self) -> Option<Snapshot> {
+    /// Observes the members and their instances, for [`add`] and for the check of full volumes.
+    pub(super) async fn facts(&self) -> Option<Facts> {
         self.options.policy.filter(|_| self.may_check(WHAT))?;
         // The engine waits for a member until it has marked it as offline.
         let mut absent = self.health.members.iter().filter(|m| !self.ready.contains(&m.name.as_str()));
@@ -94,8 +95,7 @@ impl Inspector<'_> {
             self.skip(WHAT, &format!("{} is not responding", down.name));
             return None;
         }
-        let facts = self.attempt(WHAT, gather(self.options.client, GatherOptions::QUIET)).await?;
-        Some(snapshot(&facts))
+        self.attempt(WHAT, gather(self.options.client, GatherOptions::QUIET)).await
     }
 }
 
@@ -104,7 +104,11 @@ pub(super) fn add(health: &mut Health, mut snapshot: Snapshot, policy: &Policy) 
     let is_of_instance = |p: &Problem| {
         matches!(
             p.kind,
-            Kind::InstanceRunsTwice | Kind::InstanceUnmanaged | Kind::VolumeMissing | Kind::VolumeDamaged
+            Kind::InstanceRunsTwice
+                | Kind::InstanceUnmanaged
+                | Kind::VolumeMissing
+                | Kind::VolumeDamaged
+                | Kind::VolumeFull
         )
     };
     for problem in health.problems.iter().filter(|p| p.level == Level::Critical && !is_of_instance(p)) {
@@ -118,6 +122,10 @@ pub(super) fn add(health: &mut Health, mut snapshot: Snapshot, policy: &Policy) 
             let all = Vec::from_iter(all.into_iter().map(|loss| MemberLoss::new(loss, health)));
             health.add(all.iter().filter_map(MemberLoss::problem));
             health.inspection.losses = all;
+            health.add(broken_groups(&snapshot, policy).into_iter().map(|(group, violation)| {
+                let next = "run `stead fleet rebalance`; `stead fleet plan` explains if no member can take an instance";
+                Problem::new(Level::Warning, Kind::GroupBroken, violation.to_string(), next).about(&group)
+            }));
         }
         Err(error) => health.add_failed_check(None, WHAT, &chain(&error)),
     }

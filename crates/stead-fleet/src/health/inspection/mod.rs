@@ -7,6 +7,7 @@ mod instances;
 mod leftovers;
 mod losses;
 mod networks;
+mod quotas;
 mod raft_log;
 mod storage;
 mod warnings;
@@ -16,7 +17,10 @@ pub use losses::MemberLoss;
 use super::{ApiState, Health, MemberHealth, Problem};
 use crate::{
     daemon::DetectError,
-    observe::storage::{Disk, Pool},
+    observe::{
+        snapshot::snapshot,
+        storage::{Disk, Pool},
+    },
     shell::Shell,
 };
 use serde::Serialize;
@@ -159,7 +163,7 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health 
         of_engine,
         of_instances,
         of_volumes,
-        snapshot,
+        facts,
     ) = tokio::join!(
         Box::pin(inspector.storage()),
         Box::pin(inspector.networks()),
@@ -168,7 +172,7 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health 
         Box::pin(inspector.warnings()),
         Box::pin(inspector.instances()),
         Box::pin(inspector.leftovers()),
-        Box::pin(inspector.snapshot())
+        Box::pin(inspector.facts())
     );
     for Omission { check, reason, has_failed } in inspector.omissions.into_inner() {
         match has_failed {
@@ -179,8 +183,9 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health 
     health.add(storage::problems(&pools, &database_disks));
     health.add([of_raft, of_networks, of_images, of_engine, of_instances, of_volumes].concat());
     health.quorum.may_lose = health.failure_tolerance();
-    if let Some((snapshot, policy)) = snapshot.zip(options.policy) {
-        losses::add(&mut health, snapshot, policy);
+    if let Some((facts, policy)) = facts.zip(options.policy) {
+        health.add(quotas::problems(&facts.instances, &facts.resources));
+        losses::add(&mut health, snapshot(&facts), policy);
     }
     health.inspection.pools = pools;
     health.inspection.database_disks = database_disks;

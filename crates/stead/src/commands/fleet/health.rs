@@ -75,7 +75,7 @@ impl Health {
             (true, _, None) => return app.output.json(health),
             // One JSON object per line.
             (true, _, Some(_)) => serde_json::to_string(health)? + "\n",
-            (_, true, _) => metrics::text(health, ZonedDateTime::now().timestamp()),
+            (_, true, _) => metrics::text(health, &self.target.name(), ZonedDateTime::now().timestamp()),
             (_, _, None) => table(health),
             (_, _, Some(_)) => format!("{}\n{}\n", ZonedDateTime::now().strftime("%F %T"), table(health)),
         };

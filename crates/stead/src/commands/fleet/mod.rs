@@ -130,6 +130,15 @@ pub struct PolicyFile {
 }
 
 impl Target {
+    /// Returns the name of the remote or cluster, the socket's path, or `host` for this host's own Incus or LXD.
+    pub fn name(&self) -> String {
+        let named =
+            self.remote.as_ref().map(ToString::to_string).or(self.cluster.as_ref().map(ToString::to_string));
+        named
+            .or(self.socket.as_ref().map(|socket| socket.display().to_string()))
+            .unwrap_or_else(|| "host".to_owned())
+    }
+
     /// Returns the command-line flag that selects this cluster, with a leading space, for use in hints. Returns an
     /// empty string for this host's own Incus or LXD.
     pub fn flags(&self) -> String {

@@ -136,7 +136,7 @@ pub(super) fn healthy(f: &Fleet) {
     assert_eq!(f.run_fleet(&["status", "--html", page.to_str().unwrap()]).code, 0);
     assert!(fs::read_to_string(page).unwrap().contains("node3"));
     let metrics = f.run_fleet(&["health", "--metrics"]).stdout;
-    assert!(metrics.contains("stead_fleet_member_up{member=\"node2\"} 1"), "{metrics}");
+    assert!(metrics.contains("stead_fleet_member_up{member=\"node2\",cluster="), "{metrics}");
 }
 
 /// An evacuation moves or stops every running instance and marks the member as evacuated. A restore brings all of these
