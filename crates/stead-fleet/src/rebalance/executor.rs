@@ -1,6 +1,6 @@
 //! Executes the moves of one plan in dependency order, within the concurrency and bandwidth limits.
 
-use super::{Clock, Event, Limits, Outcome, Summary, journaled::JournaledMover, now_s};
+use super::{Clock, Event, Limits, Outcome, Summary, journaled::JournaledMover, now_s, peers::Peers};
 use crate::{
     observe::snapshot::Rejections,
     rebalance::journal::{
@@ -230,7 +230,8 @@ impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
     }
 
     /// Executes a plan. Each move starts after its prerequisites have finished and only while `window` is open. A
-    /// failed move does not stop the others.
+    /// failed move does not stop the others, unless it has left an instance of their spread group down. Such a group loses
+    /// only one instance at a time.
     ///
     /// # Errors
     /// Fails if the journal cannot be written. Running moves are finished first, and no new ones start.
@@ -238,6 +239,7 @@ impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
         &self,
         cluster: &str,
         plan: &Plan,
+        peers: &Peers,
         window: StartWindow,
     ) -> Result<Summary, JournalError> {
         if window == StartWindow::Closed {
@@ -257,6 +259,11 @@ impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
         let (mut copied_mib, mut announced_throttle) = (0, None);
         let mut running = FuturesUnordered::new();
         let mut journal_error = None;
+        // The groups in which a running move has taken an instance down, and those in which a move has left one down.
+        let (mut busy, mut weakened) = (BTreeSet::new(), BTreeSet::new());
+        let is_in = |groups: &BTreeSet<_>, n: usize| {
+            peers.interrupted_by(&plan.moves[n]).is_some_and(|g| groups.contains(g))
+        };
         loop {
             // A move that failed or was skipped did not free its capacity. Skip the moves that depend on that capacity.
             for n in 0..plan.moves.len() {
@@ -271,13 +278,15 @@ impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
                         )
                     )
                 };
-                if !begun[n] && plan.moves[n].after.iter().any(|a| outcomes.get(*a).is_some_and(lost)) {
+                let lacks_room = plan.moves[n].after.iter().any(|a| outcomes.get(*a).is_some_and(lost));
+                if !begun[n] && (lacks_room || is_in(&weakened, n)) {
                     begun[n] = true;
                     outcomes[n] = Some(Outcome::Skipped);
                 }
             }
             let ready = (0..plan.moves.len()).find(|n| {
                 !begun[*n]
+                    && !is_in(&busy, *n)
                     && plan.moves[*n].after.iter().all(|a| outcomes.get(*a).is_none_or(Option::is_some))
             });
             let stopping = *self.stop.borrow() || self.is_closed(window) || journal_error.is_some();
@@ -289,6 +298,7 @@ impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
                     if !stopping && running.len() < self.limits.parallel.max(1) && began.elapsed() >= due =>
                 {
                     begun[n] = true;
+                    busy.extend(peers.interrupted_by(&plan.moves[n]).cloned());
                     copied_mib += size(n);
                     (self.emit)(Event::Started { planned: plan.moves[n].clone(), resumed: false });
                     running.push(async move {
@@ -312,6 +322,8 @@ impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
                     tokio::select! {
                         Some((n, outcome)) = running.next() => match outcome {
                             Ok(outcome) => {
+                                let group = peers.interrupted_by(&plan.moves[n]).and_then(|group| busy.take(group));
+                                weakened.extend(group.filter(|_| matches!(outcome, Outcome::Stranded(_) | Outcome::Unfinished(_))));
                                 self.note_refusal(&plan.moves[n]);
                                 self.report_finished(&plan.moves[n], &outcome);
                                 outcomes[n] = Some(outcome);

@@ -8,6 +8,7 @@
 mod executor;
 pub mod journal;
 mod journaled;
+mod peers;
 mod preflight;
 mod rejection;
 mod run;
@@ -15,6 +16,7 @@ pub mod window;
 
 pub use crate::instance::temporary::temporary_instances;
 pub use executor::{Executor, StartWindow};
+pub use peers::Peers;
 pub use run::{OutsideWindow, RebalanceError, Report, Request, rebalance};
 pub(crate) use run::{check_records, wait_for_window};
 

@@ -1,7 +1,7 @@
 //! Runs a complete rebalance: finishes interrupted moves, then plans and executes moves within the maintenance windows
 //! until none are left.
 
-use super::{Clock, Event, Executor, Limits, Outcome, StartWindow, Summary};
+use super::{Clock, Event, Executor, Limits, Outcome, StartWindow, Summary, peers::Peers};
 use crate::{
     instance::id_of,
     observe::GatherOptions,
@@ -169,8 +169,9 @@ pub async fn rebalance(
     loop {
         let opening = wait_for_window(&request, clock, &mut stop, &emit).await;
         // Plan only now, because the wait and the resumed moves may have changed the cluster.
-        let ClusterPlan { fingerprint, plan, .. } = checked_plan().await?;
-        let Summary { mut moves, .. } = Box::pin(executor.run(&fingerprint, &plan, opening)).await?;
+        let ClusterPlan { fingerprint, plan, snapshot, .. } = checked_plan().await?;
+        let peers = Peers::of(&snapshot, policy);
+        let Summary { mut moves, .. } = Box::pin(executor.run(&fingerprint, &plan, &peers, opening)).await?;
         let closed = executor.is_closed(opening);
         let stopped = *stop.borrow();
         let left = moves.iter().any(|(_, o)| *o == Outcome::Skipped);

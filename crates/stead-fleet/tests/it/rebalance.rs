@@ -57,7 +57,10 @@ async fn rebalance(client: &Client, dir: &Path, limits: Limits, emit: impl Fn(Ev
     let (_keep, stop) = watch::channel(false);
     let run = Executor::new(client, journal, &state, limits, &ZonedDateTime::now, stop, emit);
     let resumed = run.resume(state.unfinished).await.unwrap();
-    [resumed, run.run(CLUSTER, &planned(client).await, StartWindow::Always).await.unwrap()]
+    [
+        resumed,
+        run.run(CLUSTER, &planned(client).await, &Default::default(), StartWindow::Always).await.unwrap(),
+    ]
 }
 
 fn assert_power_states(fake: &Fake) {
@@ -118,7 +121,10 @@ async fn running_moves_finish_when_the_journal_is_full() {
     let (_keep, stop) = watch::channel(false);
     let limits = Limits { parallel: 3, ..Limits::default() };
     let run = Executor::new(&client, journal, &state, limits, &ZonedDateTime::now, stop, fill);
-    let error = run.run(CLUSTER, &planned(&client).await, StartWindow::Always).await.unwrap_err();
+    let error = run
+        .run(CLUSTER, &planned(&client).await, &Default::default(), StartWindow::Always)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("cannot write"), "{error}");
     assert_power_states(&fake);
     assert_eq!(client.instances().await.unwrap().len(), RUNNING + 1, "a temporary copy was left behind");
@@ -266,7 +272,7 @@ async fn interrupt_finishes_the_running_move_and_starts_no_other() {
             }
         },
     );
-    let summary = run.run(CLUSTER, &plan, StartWindow::Always).await.unwrap();
+    let summary = run.run(CLUSTER, &plan, &Default::default(), StartWindow::Always).await.unwrap();
     assert_eq!(summary.count(|o| matches!(o, Outcome::Moved { .. })), 1);
     assert_eq!(summary.count(|o| *o == Outcome::Skipped), plan.moves.len() - 1);
     assert_power_states(&fake);
@@ -286,16 +292,17 @@ async fn no_move_starts_after_the_window_closes() {
     let clock = || &began + Duration::from_secs(if *events.borrow() > 0 { 3600 } else { 0 });
     let run =
         Executor::new(&client, journal, &JournalState::default(), Limits::default(), &clock, stop, emit);
-    let summary = run.run(CLUSTER, &plan, StartWindow::Until(began.timestamp())).await.unwrap();
+    let summary =
+        run.run(CLUSTER, &plan, &Default::default(), StartWindow::Until(began.timestamp())).await.unwrap();
     assert_eq!(summary.count(|o| *o == Outcome::Skipped), plan.moves.len());
     assert_eq!(*events.borrow(), 0, "a move was started");
     assert_eq!(planned(&client).await, plan);
-    let summary = run.run(CLUSTER, &plan, StartWindow::Closed).await.unwrap();
+    let summary = run.run(CLUSTER, &plan, &Default::default(), StartWindow::Closed).await.unwrap();
     assert_eq!(summary.count(|o| *o == Outcome::Skipped), plan.moves.len());
 
     // A move that is running when the window closes is finished.
     let soon = StartWindow::Until(began.timestamp() + Duration::from_secs(60));
-    let summary = run.run(CLUSTER, &plan, soon).await.unwrap();
+    let summary = run.run(CLUSTER, &plan, &Default::default(), soon).await.unwrap();
     assert_eq!(summary.count(|o| matches!(o, Outcome::Moved { .. })), 1, "{summary:?}");
     assert_power_states(&fake);
 }

@@ -150,7 +150,7 @@ async fn ephemeral_instances_are_not_destroyed() {
     let (journal, state) = Journal::open(dir.path(), CLUSTER).unwrap();
     let (_keep, stop) = watch::channel(false);
     let run = Executor::new(&client, journal, &state, Limits::default(), &ZonedDateTime::now, stop, |_| {});
-    let summary = run.run(CLUSTER, &plan, StartWindow::Always).await.unwrap();
+    let summary = run.run(CLUSTER, &plan, &Default::default(), StartWindow::Always).await.unwrap();
     let refused = |o: &Outcome| matches!(o, Outcome::Failed(reason) if reason.contains("stopping it for a move would delete it"));
     assert!(summary.count(refused) > 0, "{summary:?}");
     for n in 0..3 {
