@@ -149,6 +149,25 @@ impl Evacuation {
         Self { member: member.into(), moves: Vec::new(), remaining: remaining.collect() }
     }
 
+    /// Returns the running instances that the evacuation stops until the member is restored.
+    pub fn stops(&self, stop_unmovable: bool) -> Vec<InstanceId> {
+        let is_stopped = |remaining: &&RemainingInstance| match remaining.disposition {
+            Disposition::StopsByPolicy => true,
+            Disposition::Unmovable => stop_unmovable,
+            Disposition::Idle | Disposition::Ephemeral | Disposition::Own | Disposition::OpenNebula => false,
+        };
+        self.remaining.iter().filter(is_stopped).map(|remaining| remaining.instance.clone()).collect()
+    }
+
+    /// Returns the running instances that their moves restart.
+    pub fn restarts(&self) -> Vec<InstanceId> {
+        self.moves
+            .iter()
+            .filter(|planned| planned.downtime.interrupts())
+            .map(|planned| planned.instance.clone())
+            .collect()
+    }
+
     /// Returns the instances that block the evacuation. If `stop_unmovable` is set, only instances that must not be
     /// stopped block it.
     pub fn blockers(&self, stop_unmovable: bool) -> Vec<&RemainingInstance> {

@@ -348,7 +348,16 @@ pub async fn upgrade(
             saved
         }
         None => {
-            let turns = plan_turns(context, options).await?.turns;
+            let Plan { turns, obstacles, .. } = plan_turns(context, options).await?;
+            // The first member is checked before its turn. If it is out of service, its return may unblock the others.
+            if let Some((first, later)) = turns.split_first()
+                && !obstacles.contains_key(&first.member)
+                && is_restored(context, &first.member).await?
+            {
+                for Turn { member, .. } in later.iter().filter(|turn| obstacles.contains_key(&turn.member)) {
+                    check_before_turn(context, member, options).await?;
+                }
+            }
             Progress { options: options.clone(), turns, step: 0, voters: 0, boot_id: None }
         }
     };

@@ -8,7 +8,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt};
-use stead_placement::snapshot::MemberName;
+use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// The engines' default `cluster.offline_threshold`. A member with an older heartbeat counts as offline.
 const OFFLINE_MS: u64 = 20_000;
@@ -127,6 +127,10 @@ pub struct Plan {
     pub obstacles: BTreeMap<MemberName, Vec<String>>,
     /// The number of instances that each member's evacuation moves.
     pub moves: BTreeMap<MemberName, usize>,
+    /// The running instances that are restarted when they leave each member, and again when they return.
+    pub restarts: BTreeMap<MemberName, Vec<InstanceId>>,
+    /// The running instances that are stopped for the whole of each member's turn.
+    pub stops: BTreeMap<MemberName, Vec<InstanceId>>,
 }
 
 impl fmt::Display for Plan {
@@ -142,6 +146,17 @@ impl fmt::Display for Plan {
                 })
                 .collect();
             writeln!(f, "{}. {member}: {}", n + 1, steps.join(", "))?;
+            for (what, instances) in
+                [("restarts to move", &self.restarts), ("stops until restored", &self.stops)]
+            {
+                if let Some(instances) = instances.get(member) {
+                    writeln!(
+                        f,
+                        "   {what}: {}",
+                        Vec::from_iter(instances.iter().map(ToString::to_string)).join(", ")
+                    )?;
+                }
+            }
             for obstacle in self.obstacles.get(member).into_iter().flatten() {
                 writeln!(f, "   blocked: {obstacle}")?;
             }
@@ -161,6 +176,8 @@ impl Plan {
             skipped: Vec::new(),
             obstacles: BTreeMap::new(),
             moves: BTreeMap::new(),
+            restarts: BTreeMap::new(),
+            stops: BTreeMap::new(),
         };
         let mut members: Vec<&MemberHealth> =
             observed.health.members.iter().filter(|m| options.selects(&m.name)).collect();
@@ -178,6 +195,13 @@ impl Plan {
             }
             let moves = evacuation.map_or(0, |e| e.moves.len());
             plan.moves.insert(member.clone(), moves);
+            let listed = |instances: Option<Vec<InstanceId>>| {
+                instances
+                    .filter(|instances| !instances.is_empty())
+                    .map(|instances| (member.clone(), instances))
+            };
+            plan.restarts.extend(listed(evacuation.map(Evacuation::restarts)));
+            plan.stops.extend(listed(evacuation.map(|e| e.stops(options.stop_unmovable))));
             let mut steps = steps(&member, options);
             // A member that an operator evacuated beforehand stays evacuated.
             if m.state.as_deref() == Some("evacuated") && observed.unfinished.as_ref() != Some(&member) {
@@ -358,6 +382,19 @@ mod tests {
             2. c: run `page off c` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on c` locally
             3. a: run `page off a` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on a` locally
             ");
+    }
+
+    #[test]
+    fn every_stop_is_named() {
+        let mut observed = observed(health(&THREE));
+        let remaining =
+            [("db", Disposition::Unmovable), ("old", Disposition::Idle), ("web", Disposition::StopsByPolicy)];
+        observed.evacuations.insert("b".into(), Evacuation::example("b", &remaining));
+        let text = |stop_unmovable| {
+            Plan::new(&observed, &UpgradeOptions { stop_unmovable, ..UpgradeOptions::default() }).to_string()
+        };
+        assert!(text(true).contains("stops until restored: db, web\n2."), "{}", text(true));
+        assert!(text(false).contains("stops until restored: web\n   blocked: db"), "{}", text(false));
     }
 
     #[test]
