@@ -44,7 +44,7 @@ use stead_incus::{
         files::{Attributes, NewFile},
         instances::{InstanceSource, StateAction},
     },
-    types::Instance,
+    types::{Instance, InstancePut},
 };
 use stead_os::{PathContext, PathError, poll::Poller};
 use stead_placement::{
@@ -69,6 +69,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time to wait for an IP address before running the script anyway, since the script may be what configures the
 /// network.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long after its creation an instance may be moved. An older one may be in use, although Stead never provisioned it.
+const NEW_FOR: jiff::SignedDuration = jiff::SignedDuration::from_hours(1);
 /// Timeout for a no-op command in the instance.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -97,7 +99,7 @@ impl fmt::Debug for Script {
 pub struct ProvisionOptions {
     /// The image to create the instance from if it does not exist.
     pub image: Option<String>,
-    /// Never move the instance. By default, an instance that has not been provisioned yet may be moved.
+    /// Never move the instance. By default, a new instance that has not been provisioned yet may be moved.
     pub no_move: bool,
     pub script: Option<Script>,
     /// Run the script even if it has already succeeded.
@@ -108,6 +110,8 @@ pub struct ProvisionOptions {
     pub ssh: bool,
     /// An Ansible playbook to run.
     pub playbook: Option<PathBuf>,
+    /// Ansible runs in check mode, so nothing may change.
+    pub check: bool,
 }
 
 /// The current state of an existing instance.
@@ -115,8 +119,12 @@ pub struct ProvisionOptions {
 pub struct InstanceState {
     pub member: MemberName,
     pub running: bool,
+    /// Whether the instance was created so recently that nothing can depend on it yet.
+    pub is_new: bool,
     /// Digests of the completed scripts, or `None` if the instance has never been provisioned.
     pub completed_scripts: Option<BTreeSet<String>>,
+    /// The configuration keys, devices and profiles that differ from the launch options. Empty without an image.
+    pub outdated: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -132,6 +140,11 @@ pub enum Step {
     Move {
         from: MemberName,
         to: MemberName,
+    },
+    /// Apply the launch options to the existing instance.
+    Configure {
+        /// The names of what changes. The values may be secrets.
+        settings: Vec<String>,
     },
     Start,
     /// Run the bootstrap script.
@@ -153,6 +166,7 @@ impl fmt::Display for Step {
             Self::Create { image, member: Some(member) } => write!(f, "create it from {image} on {member}"),
             Self::Create { image, member: None } => write!(f, "create it from {image}"),
             Self::Move { from, to } => write!(f, "move it from {from} to {to}"),
+            Self::Configure { settings } => write!(f, "change {}", settings.join(", ")),
             Self::Start => f.write_str("start it"),
             Self::Bootstrap { .. } => f.write_str("run the bootstrap script in it"),
             Self::Authorise => f.write_str("authorize the SSH key"),
@@ -169,6 +183,8 @@ pub fn steps(
     options: &ProvisionOptions,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
+    let outdated = found.map(|found| found.outdated.clone()).filter(|outdated| !outdated.is_empty());
+    steps.extend(outdated.map(|settings| Step::Configure { settings }));
     match (found, &options.image, best) {
         (None, image, member) => {
             let image = image.clone().unwrap_or_default();
@@ -196,8 +212,19 @@ pub fn steps(
     steps
 }
 
+/// Returns the names of the configuration keys, devices and profiles that differ.
+fn differences(is: &InstancePut, should: &InstancePut) -> Vec<String> {
+    let keys = BTreeSet::from_iter(is.config.keys().chain(should.config.keys()));
+    let keys = keys.into_iter().filter(|key| is.config.get(*key) != should.config.get(*key)).cloned();
+    let devices = should.devices.iter().filter(|(name, device)| is.devices.get(*name) != Some(device));
+    let profiles = (is.profiles != should.profiles).then(|| "its profiles".to_owned());
+    keys.chain(devices.map(|(name, _)| format!("device {name}"))).chain(profiles).collect()
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum ProvisionError {
+    #[error("cannot check {0}, because it does not exist or is not running")]
+    NothingToCheck(InstanceId),
     #[error("instance {0} not found")]
     NoInstance(InstanceId),
     #[error("image {0} not found in the cluster")]
@@ -238,7 +265,9 @@ pub enum ProvisionError {
 impl Failure for ProvisionError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::NoInstance(_) | Self::NoImage(_) | Self::TwoImages { .. } => FailureKind::BadInput,
+            Self::NothingToCheck(_) | Self::NoInstance(_) | Self::NoImage(_) | Self::TwoImages { .. } => {
+                FailureKind::BadInput
+            }
             Self::Facts(source) => source.failure_kind(),
             Self::NewInstance(source) => source.failure_kind(),
             Self::Plan(source) => source.failure_kind(),
@@ -254,6 +283,9 @@ impl Failure for ProvisionError {
     }
     fn hint(&self) -> Option<String> {
         match self {
+            Self::NothingToCheck(_) => {
+                Some("run the command without --check, or list its steps with --dry-run".into())
+            }
             Self::NoInstance(_) => Some("pass --create IMAGE to create it".into()),
             Self::NoImage(_) => Some(
                 "list the cluster's images with `incus image list` or `lxc image list`, and local images \
@@ -316,6 +348,15 @@ impl Task<'_> {
         if found.is_none() && self.options.image.is_none() {
             return Err(ProvisionError::NoInstance(self.instance.clone()));
         }
+        if self.options.check {
+            let found = found.filter(|found| found.running);
+            let found = found.ok_or_else(|| ProvisionError::NothingToCheck(self.instance.clone()))?;
+            let (kept, omitted): (Vec<_>, Vec<_>) = steps(Some(&found), None, self.options)
+                .into_iter()
+                .partition(|step| matches!(step, Step::AwaitSsh | Step::Ansible { .. }));
+            omitted.iter().for_each(|step| emit(format!("without --check, Stead would first {step}")));
+            return Ok(kept);
+        }
         let best = self.best_member(found.as_ref(), emit).await?;
         Ok(steps(found.as_ref(), best.as_ref(), self.options))
     }
@@ -336,7 +377,26 @@ impl Task<'_> {
             }
             read_marker(self.client, self.instance).await?
         };
-        Ok(Some(InstanceState { member: MemberName(instance.location), running, completed_scripts: memory }))
+        let outdated = match self.options.image {
+            Some(_) => differences(&instance.writable(), &self.reconfigured(&instance).await?),
+            None => Vec::new(),
+        };
+        let age = instance.created_at.parse().map(|created| jiff::Timestamp::now().duration_since(created));
+        let is_new = age.is_ok_and(|age| age < NEW_FOR);
+        let member = MemberName(instance.location);
+        Ok(Some(InstanceState { member, running, is_new, completed_scripts: memory, outdated }))
+    }
+
+    async fn reconfigured(&self, instance: &Instance) -> Result<InstancePut, ProvisionError> {
+        Ok(new_instances::reconfigured(self.client, instance, self.launch).await?)
+    }
+
+    async fn reconfigure(&self) -> Result<(), ProvisionError> {
+        let InstanceId { project, name } = self.instance;
+        let failed = request_failed("change the instance's settings");
+        let current = self.client.instance(project, name).await.map_err(&failed)?;
+        let new = self.reconfigured(&current.value).await?;
+        Ok(self.client.update_instance(project, name, &new, current.etag).await.map_err(&failed)?)
     }
 
     /// Returns the member that placement chooses, or `None` if the instance should not be placed.
@@ -347,7 +407,8 @@ impl Task<'_> {
     ) -> Result<Option<MemberName>, ProvisionError> {
         let server =
             self.client.server_info().await.map_err(request_failed("get the server's information"))?;
-        let is_settled = found.is_some_and(|found| self.options.no_move || found.completed_scripts.is_some());
+        let is_settled = found
+            .is_some_and(|found| self.options.no_move || !found.is_new || found.completed_scripts.is_some());
         if !server.environment.server_clustered || is_settled {
             return Ok(None);
         }
@@ -392,7 +453,12 @@ impl Task<'_> {
     ) -> Result<Vec<Step>, ProvisionError> {
         let placement_lock = self.lock_placement().await?;
         let mut steps = self.plan(&|message| emit(Event::Waiting(message))).await?;
-        match steps.first() {
+        let reconfigures = matches!(steps.first(), Some(Step::Configure { .. }));
+        if reconfigures {
+            emit(Event::Waiting(format!("{}: {}", self.instance, steps[0])));
+            self.reconfigure().await?;
+        }
+        match steps.get(usize::from(reconfigures)) {
             Some(Step::Create { image, member }) => self.create(image, member.as_ref()).await?,
             Some(Step::Move { .. }) => match self.lock(clock).await {
                 Ok(lock) => {
@@ -402,7 +468,7 @@ impl Task<'_> {
                 }
                 Err(taken @ (LockError::Held(_) | LockError::HeldLocally(_))) => {
                     emit(Event::Waiting(format!("{} stays on its member: {taken}", self.instance)));
-                    steps.remove(0);
+                    steps.remove(usize::from(reconfigures));
                 }
                 Err(e) => return Err(e.into()),
             },
@@ -525,10 +591,10 @@ impl Task<'_> {
         Ok(())
     }
 
-    /// Waits until the instance executes commands and its network is up, and marks it as provisioned.
+    /// Waits until the instance executes commands and its network is up, and marks it as provisioned unless this is a check.
     pub async fn wait_until_ready(&self) -> Result<(), ProvisionError> {
         self.wait_for_exec().await?;
-        if read_marker(self.client, self.instance).await?.is_none() {
+        if !self.options.check && read_marker(self.client, self.instance).await?.is_none() {
             write_marker(self.client, self.instance, &BTreeSet::new()).await?;
         }
         let poller = Poller::new(NETWORK_TIMEOUT.min(self.timeout), POLL_INTERVAL);
@@ -711,7 +777,13 @@ mod tests {
             ]
             .concat()
         );
-        let new = InstanceState { member: "node1".into(), running: true, completed_scripts: None };
+        let new = InstanceState {
+            member: "node1".into(),
+            running: true,
+            is_new: true,
+            completed_scripts: None,
+            outdated: Vec::new(),
+        };
         assert_eq!(
             lines(Some(&new), Some("node2"), &options),
             [&["move it from node1 to node2", "run the bootstrap script in it"][..], &always].concat()

@@ -34,7 +34,7 @@ pub async fn configure(
     let mut connection = host.exec_variables();
     for step in steps {
         match step {
-            Step::Create { .. } | Step::Move { .. } | Step::Start => {}
+            Step::Create { .. } | Step::Configure { .. } | Step::Move { .. } | Step::Start => {}
             Step::Bootstrap { .. } => {
                 on_step(step);
                 if let Some(script) = &task.options.script {

@@ -65,7 +65,7 @@ fn with_init(directory: &Path, flavour: &str, init: &str) -> io::Result<TinyImag
     tar.into_inner()?.sync_all()?;
 
     let mut tar = tar::Builder::new(fs::File::create(&rootfs)?);
-    for name in ["bin", "sbin", "dev", "proc", "sys", "tmp", "etc", "root", "run"] {
+    for name in ["bin", "sbin", "dev", "proc", "sys", "tmp", "etc", "root", "run", "var", "var/lib"] {
         let mut header = header(0o755, 0);
         header.set_entry_type(tar::EntryType::Directory);
         tar.append_data(&mut header, name, io::empty())?;

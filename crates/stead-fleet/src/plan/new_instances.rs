@@ -16,7 +16,7 @@ use stead_core::{Failure, FailureKind};
 use stead_incus::{
     Client,
     requests::instances::{InstanceSource, NewInstance},
-    types::{Config, Devices, InstanceKind as EngineKind, Profile},
+    types::{Config, Devices, Instance, InstanceKind as EngineKind, InstancePut, Profile},
 };
 use stead_placement::{
     Policy,
@@ -182,10 +182,16 @@ async fn workloads(
     let workload = |name: &String| {
         let id = InstanceId { project: options.project.clone(), name: name.clone() };
         let candidate = Candidate::new(id.clone(), kind, &options.profiles, &config, &devices);
-        (
-            snapshot::workload(id, options.kind, &architecture, &config, &devices, largest.unwrap_or(0)),
-            candidate,
-        )
+        let mut workload =
+            snapshot::workload(id, options.kind, &architecture, &config, &devices, largest.unwrap_or(0));
+        let instance = Instance {
+            name: name.clone(),
+            project: options.project.clone(),
+            expanded_devices: devices.clone(),
+            ..Instance::default()
+        };
+        workload.barred = facts.resources.constraints(&instance, &facts.all_members());
+        (workload, candidate)
     };
     Ok(names.iter().map(workload).collect())
 }
@@ -214,6 +220,31 @@ pub async fn new_instance(
         profiles,
         ..NewInstance::default()
     })
+}
+
+/// Returns an existing instance's configuration with the options applied. Nothing that the options omit is removed.
+pub async fn reconfigured(
+    client: &Client,
+    instance: &Instance,
+    options: &LaunchOptions,
+) -> Result<InstancePut, NewInstanceError> {
+    let mut options = options.clone();
+    // The default list cannot be told from one that the user gave.
+    if options.profiles == ["default"] {
+        options.profiles.clear();
+    }
+    options.profiles.retain(|profile| !instance.profiles.contains(profile));
+    options.profiles.splice(0..0, instance.profiles.clone());
+    let (_, inherited) = expanded(&profiles(client, &options).await?, &options);
+    let mut put = InstancePut { profiles: options.profiles, ..instance.writable() };
+    for (key, value) in options.config {
+        // The engines do not store an empty value.
+        drop(if value.is_empty() { put.config.remove(&key) } else { put.config.insert(key, value) });
+    }
+    for (name, settings) in options.devices {
+        put.devices.entry(name.clone()).or_insert_with(|| inherited[&name].clone()).extend(settings);
+    }
+    Ok(put)
 }
 
 async fn profiles(client: &Client, options: &LaunchOptions) -> Result<Vec<Profile>, NewInstanceError> {

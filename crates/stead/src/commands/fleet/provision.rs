@@ -37,7 +37,8 @@ use tokio::sync::watch;
 ///
 /// By default Ansible connects through the engine's API, so the instance needs Python but no SSH server. With
 /// --wait-ssh, Ansible connects over SSH instead. It verifies the SSH host keys against the keys that Stead reads from
-/// the instance through the engine's API. Arguments after `--` are passed to ansible-playbook.
+/// the instance through the engine's API. Arguments after `--` are passed to ansible-playbook. With `-- --check`, Stead changes
+/// nothing either.
 ///
 /// Example: stead fleet provision web1 --remote lab --create debian-12-managed --ansible site.yml
 #[derive(Debug, Args)]
@@ -46,12 +47,14 @@ pub struct Provision {
     instance: String,
     #[command(flatten)]
     target: Target,
-    /// Create the instance from this image if it does not exist. The image may be on the cluster or in the local store.
+    /// Create the instance from this image if it does not exist. The image may be on the cluster or in the local store. An existing
+    /// instance gets the settings of --config, --device and --profile.
     #[arg(long, value_name = "IMAGE")]
     create: Option<String>,
     #[command(flatten)]
     described: LaunchArgs,
-    /// Do not move the instance. By default, an instance that was never provisioned is moved to the best member.
+    /// Do not move the instance. By default, an instance that is under an hour old and was never provisioned is moved to the
+    /// best member.
     #[arg(long)]
     stay: bool,
     /// Run this script in the instance, unless it has already run there.
@@ -208,7 +211,18 @@ impl Provision {
             key: key.map(|key| key.public.clone()),
             ssh: self.wait_ssh,
             playbook,
+            check: self.arguments.iter().any(|argument| is_check_flag(argument)),
         })
+    }
+}
+
+/// Returns whether an argument turns on Ansible's check mode. Ansible also accepts abbreviations, and groups such as `-vCD`.
+fn is_check_flag(argument: &str) -> bool {
+    match argument.strip_prefix('-') {
+        Some(long) if long.starts_with('-') => long.len() >= "-ch".len() && "-check".starts_with(long),
+        // These are the short options without a value.
+        Some(short) => short.trim_start_matches(['b', 'D', 'J', 'k', 'K', 'v']).starts_with('C'),
+        None => false,
     }
 }
 
@@ -269,6 +283,12 @@ fn show(app: &App, id: &InstanceId, steps: &[Step], json: bool) -> Result<Exit> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn check_mode_is_recognised_as_ansible_does() {
+        assert!(["--check", "--che", "-C", "-vCD"].into_iter().all(is_check_flag));
+        assert!(!["--connection", "-eC=1", "-v", "C", "--"].into_iter().any(is_check_flag));
+    }
 
     #[test]
     fn stored_documents_open() {

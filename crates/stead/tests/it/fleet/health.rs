@@ -20,7 +20,7 @@ impl Fleet {
 
     /// Waits for a problem, and checks its next step and its metric.
     #[track_caller]
-    fn await_problem(&self, level: &str, kind: &str, member: Option<&str>) {
+    pub(super) fn await_problem(&self, level: &str, kind: &str, member: Option<&str>) {
         eventually(kind, || {
             let report = self.report();
             let mut problems = report["problems"].as_array().unwrap().iter();

@@ -17,6 +17,7 @@ mod newest;
 mod observed;
 mod recorded;
 pub mod safety;
+mod services;
 mod site;
 mod storage;
 mod stuck_member;
