@@ -30,6 +30,7 @@ pub mod slots;
 pub mod state;
 pub mod sys;
 pub mod traps;
+pub mod used_disks;
 pub mod vsock;
 pub mod watchdog;
 pub mod wipe;

@@ -36,7 +36,7 @@ use stead_init::{
         reaper::Reaper,
         sysctl,
     },
-    vsock, watchdog, wipe,
+    used_disks, vsock, watchdog,
 };
 use stead_netlink::Netlink;
 use stead_os::{PathError, mountinfo};
@@ -232,7 +232,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     }
     if let Some(metal) = state.metal.clone() {
         let (spec, outcomes) = (spec.clone(), outcomes.clone());
-        handle.wipe().set_disks(blocking(move || wipe::in_use(&metal, &spec, &outcomes)).await);
+        handle.wipe().set_disks(blocking(move || used_disks::find(&metal, &spec, &outcomes)).await);
     }
     netboot::store(state, handle).await;
     keep_certificate(state, &system.disks, &outcomes, handle).await;

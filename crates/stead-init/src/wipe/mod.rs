@@ -3,16 +3,20 @@
 //! A wipe is part of a shutdown, and begins when all processes have ended and no filesystem is writable. The agent keeps
 //! running, so that the host sees the result. The server powers off at the next stop request after that.
 
-mod disks;
 mod overwrite;
 
-pub use disks::{Disk, in_use};
-
 use crate::sys::blocking::blocking;
-use std::{io, sync::OnceLock};
+use std::{io, path::PathBuf, sync::OnceLock};
 use stead_os::PathError;
 use stead_spec::agent::{WipeRequest, WipeState, WipeStatus};
 use tokio::sync::watch;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Disk {
+    /// The serial number, or the device if there is none.
+    pub name: String,
+    pub device: PathBuf,
+}
 
 /// Why a wipe was not started.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -2,7 +2,7 @@
 //!
 //! A disk that the cluster file only reserves is left out, because it may be shared with other servers.
 
-use crate::{disks, state::MetalState};
+use crate::{disks, state::MetalState, wipe::Disk};
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
@@ -14,16 +14,9 @@ use stead_spec::{
 
 const SYS_BLOCK: &str = "/sys/block";
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Disk {
-    /// The serial number, or the device if there is none.
-    pub name: String,
-    pub device: PathBuf,
-}
-
 /// Returns the boot disk, the data disk, the disk of the engine's pool, and the disks that the node's rules use. Blocks
 /// on I/O.
-pub fn in_use(metal: &MetalState, spec: &NodeSpec, rules: &[DiskStatus]) -> Vec<Disk> {
+pub fn find(metal: &MetalState, spec: &NodeSpec, rules: &[DiskStatus]) -> Vec<Disk> {
     let sys_block = Path::new(SYS_BLOCK);
     let serials = disks::serials(sys_block);
     let pool = spec.engine.as_ref().and_then(|engine| engine.storage_disk.as_ref());
