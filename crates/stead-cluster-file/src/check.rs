@@ -45,10 +45,10 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     super::containers::check(spec)?;
     check_host_address(spec)?;
     check_networks(&spec.networks)?;
-    super::gateways::check(&spec.networks)?;
     super::ssh::check(spec)?;
     check_vlans_and_bonds(spec)?;
     check_addresses(spec)?;
+    super::gateways::check(spec)?;
     let topology = Topology::from_spec(spec)?;
     spec.check_networks_of(spec.engine_kind())?;
     check_faults(spec, &topology)?;
@@ -412,37 +412,31 @@ pub(super) fn unusable(prefix: IpNet) -> Option<&'static str> {
     v4.chain(v6).find(|(p, _)| overlap(p, &prefix)).map(|(_, reason)| reason)
 }
 
-/// Checks that static addresses are valid host addresses on the first network, and that all addresses are unique.
+/// Checks that static addresses are valid host addresses on the node's networks, and that all addresses are unique.
 fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
-    let Some(network) = spec.networks.first() else { return Ok(()) };
     let nodes = if let Nodes::List(nodes) = &spec.nodes { &nodes[..] } else { &[] };
-    let host: Vec<IpAddr> = network.host_addresses().iter().map(IpNet::addr).collect();
-    for (i, node) in nodes.iter().enumerate() {
-        for address in &node.addresses {
+    let resolved = spec.resolve();
+    for (i, (node, placed)) in nodes.iter().zip(&resolved).enumerate() {
+        let networks = || spec.networks.iter().filter(|network| placed.nic_on(&network.name).is_some());
+        for (at, address) in node.addresses.iter().enumerate() {
             let fail = |reason: String| {
                 Err(KeyError::new(format!("nodes[{i}].addresses"), format!("{address} {reason}")))
             };
-            let prefixes: Vec<IpNet> = prefixes_of(network).map(|(_, p)| p).collect();
+            let prefixes = Vec::from_iter(networks().flat_map(prefixes_of).map(|(_, prefix)| prefix));
             let Some(prefix) = prefixes.iter().find(|p| p.contains(address)) else {
                 let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
-                return fail(format!("is outside the first network ({})", all.join(" or ")));
+                return fail(format!("is outside the node's networks ({})", all.join(" or ")));
             };
             let broadcast = address.is_ipv4() && *address == prefix.broadcast();
             if *address == prefix.network() || broadcast {
                 return fail(format!("is the network or broadcast address of {prefix}"));
             }
-            if host.contains(address) {
+            if networks().flat_map(Network::host_addresses).any(|host| host.addr() == *address) {
                 return fail("is the host's address on this network".to_owned());
             }
-        }
-        for family in [IpAddr::is_ipv4 as fn(&IpAddr) -> bool, IpAddr::is_ipv6] {
-            let of_family: Vec<&IpAddr> = node.addresses.iter().filter(|a| family(a)).collect();
-            if let [one, other, ..] = of_family.as_slice() {
-                return Err(KeyError::new(
-                    format!("nodes[{i}].addresses"),
-                    format!(
-                        "{one} and {other} are in the same address family, but a node can have only one address per family"
-                    ),
+            if let Some(other) = node.addresses[..at].iter().find(|other| prefix.contains(*other)) {
+                return fail(format!(
+                    "and {other} are both in {prefix}, but a node can have only one address there"
                 ));
             }
         }
@@ -450,7 +444,7 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
     let on_networks = spec.networks.iter().flat_map(Network::host_addresses);
     let mut seen: BTreeMap<IpAddr, String> =
         on_networks.map(|address| (address.addr(), "the host".to_owned())).collect();
-    for node in spec.resolve() {
+    for node in resolved {
         for nic in &node.nics {
             let network = spec.networks.iter().find(|network| network.name == nic.network);
             if let Some(reason) =
@@ -586,7 +580,7 @@ mod tests {
             ("nodes:\n- name: a\n- name: b\n  machine: {cpus: 0}\n".to_owned(), 6, "nodes[1].machine.cpus: 0"),
             ("nodes:\n- name: a\n- name: none\nengine: lxd\n".to_owned(), 5, "nodes[1].name: \"none\""),
             ("nodes:\n- name: localhost\n".to_owned(), 4, "reserved for the loopback address"),
-            (node("10.0.1.5"), 9, "is outside the first network (10.0.0.0/24 or fd00::/64)"),
+            (node("10.0.1.5"), 9, "is outside the node's networks (10.0.0.0/24 or fd00::/64)"),
             (node("10.0.0.0"), 9, "the network or broadcast address"),
             (node("10.0.0.255"), 9, "the network or broadcast address"),
             (node("10.0.0.1"), 9, "is the host's address"),

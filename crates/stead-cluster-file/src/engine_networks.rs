@@ -5,8 +5,19 @@
 
 use crate::{ClusterSpec, Network, ResolvedNic, ResolvedNode, Topology};
 use ipnet::IpNet;
+use serde::{Deserialize, Deserializer, de::Error as _};
 use std::collections::{BTreeMap, BTreeSet};
 use stead_core::{EngineKind, KeyError};
+
+/// Deserializes a network's key `engine`. `false` would read as if it kept the engine off a network that it uses by default.
+pub(crate) fn only_true<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    match bool::deserialize(deserializer)? {
+        true => Ok(true),
+        false => Err(D::Error::custom(
+            "`engine: false` has no effect on a network; set `engine: true` on the networks that the engine should use",
+        )),
+    }
+}
 
 impl ClusterSpec {
     /// Returns the networks on which the engine's members have their addresses.
@@ -192,7 +203,7 @@ impl ClusterSpec {
                 let mut shared = nic.addresses.iter().filter(has_family).peekable();
                 if shared.peek().is_none() || !shared.all(is_routed) {
                     let reason = format!(
-                        "{} on network {} has no route to {} on network {}; connect the networks with a router",
+                        "{} on network {} has no route to {} on network {}; connect the networks with a router, or set their `gateway`",
                         from.name, own.network, to.name, nic.network
                     );
                     return Err(KeyError::new(self.network_key(&nic.network), reason));

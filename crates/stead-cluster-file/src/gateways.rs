@@ -48,7 +48,9 @@ impl ClusterSpec {
     }
 }
 
-pub(super) fn check(networks: &[Network]) -> Result<(), KeyError> {
+pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
+    let networks = &spec.networks;
+    let nodes = std::cell::LazyCell::new(|| spec.resolve());
     for (i, network) in networks.iter().enumerate() {
         let fail = |key: &str, reason: String| Err(KeyError::new(format!("networks[{i}].{key}"), reason));
         let nameservers = network.nameservers.as_deref().unwrap_or_default();
@@ -73,8 +75,13 @@ pub(super) fn check(networks: &[Network]) -> Result<(), KeyError> {
             if gateways[..at].iter().any(is_same_family) {
                 return fail("gateway", format!("{gateway} is a second gateway for its address family"));
             }
-            let mut others = networks.iter().filter(|other| other.name != network.name);
-            if let Some(other) = others.find(|other| other.gateways().iter().any(is_same_family)) {
+            let shares_node = |other: &&Network| {
+                nodes.iter().any(|node| [network, other].iter().all(|of| node.nic_on(&of.name).is_some()))
+            };
+            let others = networks.iter().filter(|other| other.name != network.name);
+            if let Some(other) =
+                others.filter(|other| other.gateways().iter().any(is_same_family)).find(shares_node)
+            {
                 return fail("gateway", format!("network {} already provides a default route", other.name));
             }
         }
@@ -111,6 +118,20 @@ mod tests {
                 format!("{gateways} {servers}")
             );
         }
+    }
+
+    #[test]
+    fn racks_without_a_common_node_have_their_own_gateways() {
+        let racks = |second: &str| {
+            let rack = |n, nodes| {
+                format!("- {{name: rack{n}, ipv4: 10.{n}.0.0/24, gateway: 10.{n}.0.254, nodes: [{nodes}]}}\n")
+            };
+            let lan = "networks:\n- {name: lan, ipv4: 10.0.0.0/24, gateway: []}\n";
+            let yaml = format!("name: c\nimage: x\nnodes: 2\n{lan}{}{}", rack(1, "node1"), rack(2, second));
+            ClusterSpec::from_yaml("c.yaml", &yaml).map(drop).map_err(|error| error.to_string())
+        };
+        assert_eq!(racks("node2"), Ok(()));
+        assert!(racks("node1, node2").unwrap_err().contains("already provides"));
     }
 
     #[test]

@@ -182,7 +182,7 @@ pub struct NodeEntry {
     /// Overlays for this node, in addition to the cluster's overlays.
     #[serde(default)]
     pub overlays: Vec<OverlaySource>,
-    /// Static IP addresses on the first network. They replace the automatically assigned ones.
+    /// Static IP addresses. Those in a network replace all of the node's automatically assigned addresses on that network.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
     /// The MAC address on the first network. Set this to identify a bare-metal machine for `stead cluster serve`.
@@ -314,7 +314,11 @@ pub struct Network {
     /// Whether the engine's members have their addresses on this network. Each member must be on exactly one such network.
     /// By default, Kubernetes uses the networks that its nodes share with routers. Without such networks, and for Incus and
     /// LXD, the default is the first network.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        default,
+        deserialize_with = "engine_networks::only_true",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub engine: bool,
     /// The host part of this host's address on the network. Defaults to 1, or to 250 with `naming: xcluster`.
     /// If set to 0, the host has no address and serves neither DNS nor DHCP on this network.

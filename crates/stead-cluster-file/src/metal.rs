@@ -3,7 +3,7 @@
 use crate::ResolvedNode;
 use crate::{ClusterSpec, MachineDefaults, NodeEntry, Nodes};
 use serde::{Deserialize, de::IgnoredAny};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 use stead_core::text::{self, SpecError};
 use stead_spec::metal::cmdline;
 use stead_spec::{BackendChoice, DiskRole};
@@ -145,6 +145,17 @@ fn interface_problems(spec: &ClusterSpec, entries: &[NodeEntry]) -> Vec<(String,
         if entry.mac.iter().chain(entry.macs.values()).any(|mac| mac.0 == [0; 6]) {
             found.push((format!("nodes[{at}]"), "00:00:00:00:00:00 is not a valid MAC address".to_owned()));
         }
+        let mut gateways = spec.networks.iter().flat_map(|network| network.gateway.iter().flatten());
+        let is_own = |gateway: &&IpAddr| {
+            node.nics.iter().flat_map(|nic| &nic.addresses).any(|own| own.addr() == **gateway)
+        };
+        if let Some(gateway) = gateways.find(is_own).filter(|_| !node.forwards) {
+            let reason = format!(
+                "{} would take the gateway's address {gateway}, but is not a router; set its `addresses`",
+                node.name
+            );
+            found.push((format!("nodes[{at}]"), reason));
+        }
         let mut taken = BTreeSet::from_iter(spec.networks.first().map(|network| &network.name));
         for (i, network) in spec.networks.iter().enumerate().skip(1) {
             let Some(nic) = node.nics.iter().find(|nic| nic.network == network.name) else { continue };
@@ -158,7 +169,8 @@ fn interface_problems(spec: &ClusterSpec, entries: &[NodeEntry]) -> Vec<(String,
             if network.vlan.is_none()
                 && let Some(member) = network.over.iter().find(|member| !taken.insert(*member))
             {
-                let reason = format!("{member} is the first network, or already belongs to a bond");
+                let reason =
+                    format!("{member} is the first network, is listed twice, or already belongs to a bond");
                 found.push((format!("networks[{i}].over"), reason));
             }
         }
@@ -210,6 +222,7 @@ mod tests {
             ("- {name: c, mac: '00:00:00:00:00:00'}", 6, "nodes[2]"),
             ("publish: ['127.0.0.1:80:a:80']", 6, "publish"),
             ("faults: [{link: 'a:lan', down: true}]", 6, "faults"),
+            ("networks: [{name: lan, ipv4: 10.0.0.0/24, gateway: 10.0.0.3}]", 5, "nodes[1]"),
             ("links: [{between: [a, b], ipv4: 10.1.0.0/24}]", 6, "links"),
             ("networks: [{name: lan, ipv4: 10.0.0.0/24, dhcp: true}]", 6, "networks[0].dhcp"),
             (&format!("{LAN}- {{name: two, ipv4: 10.1.0.0/24}}"), 4, "nodes[0]"),
@@ -245,6 +258,18 @@ mod tests {
             let error = ClusterSpec::from_yaml("c.yaml", &rack(macs)).unwrap_err();
             assert!(error.line == Some(6) && error.to_string().contains(reason), "{error}");
         }
+    }
+
+    #[test]
+    fn a_server_keeps_its_addresses_on_all_networks_when_an_earlier_one_leaves() {
+        let last = |nodes: &str| {
+            let vlan = "- {name: two, ipv4: 10.1.0.0/24, over: lan, vlan: 5}";
+            let yaml = format!("name: rack\nimage: x\nnodes: [{nodes}]\n{LAN}{vlan}\n");
+            let node = ClusterSpec::from_yaml("c.yaml", &yaml).unwrap().resolve().pop().unwrap();
+            Vec::from_iter(node.nics.into_iter().flat_map(|nic| nic.addresses))
+        };
+        assert_eq!(last("{name: a}, {name: b}"), last("{name: b, addresses: [10.1.0.3, 10.0.0.3]}"));
+        assert_ne!(last("{name: a}, {name: b}"), last("{name: b, addresses: [10.0.0.3]}"));
     }
 
     #[test]

@@ -199,7 +199,7 @@ impl ClusterSpec {
     /// Returns all nodes with their defaults, overrides and addresses applied.
     ///
     /// A node's number is the host part of its address on each network. The node's MAC address is `02:ad:<net>:<3-byte
-    /// number>`. A node's entry in the cluster file can override its IP and MAC addresses on the first network.
+    /// number>`. A node's entry in the cluster file can override its IP and MAC addresses.
     pub fn resolve(&self) -> Vec<ResolvedNode> {
         let plain = Role::default();
         let entries = self.entries();
@@ -271,9 +271,11 @@ impl ClusterSpec {
                     (format!("bond{}", bonds - 1), NicKind::Bond { links, mode }, first.mac)
                 }
             };
-            let own = entry.own.map(|own| &own.addresses[..]).filter(|own| net == 0 && !own.is_empty());
-            let addresses = match own {
-                Some(own) => own.iter().map(|address| network.with_prefix_len(*address)).collect(),
+            let own =
+                entry.own.iter().flat_map(|own| &own.addresses).filter(|address| network.contains(**address));
+            let own = Vec::from_iter(own.map(|address| network.with_prefix_len(*address)));
+            let addresses = match Some(own).filter(|own| !own.is_empty()) {
+                Some(own) => own,
                 None if let Some(ends) = ends[net] => network.end_addresses(ends, entry.number),
                 None => network.addresses(entry.number),
             };
@@ -403,6 +405,11 @@ impl Network {
             self.addresses(host).into_iter().find(|own| own.addr().is_ipv4() == prefix.addr().is_ipv4())
         };
         self.ipv4.map(IpNet::V4).into_iter().chain(self.ipv6.map(IpNet::V6)).filter_map(address).collect()
+    }
+
+    /// Returns whether one of the network's prefixes contains the address.
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.addresses(0).iter().any(|prefix| prefix.contains(&address))
     }
 
     /// Returns the host's addresses, or an empty list if the host is not attached to the network.

@@ -132,6 +132,8 @@ pub enum RequestError {
         "Stead cannot delete the disks of the bare-metal cluster {0}; power its machines off with `stead down {0} --keep-disks`"
     )]
     MetalDelete(ClusterName),
+    #[error("--erase names {0}, which is not a server of this cluster")]
+    MetalEraseUnknown(NodeName),
     #[error(
         "cannot wipe the disks of {node}, because {reason}; try again once it is running, or leave it out of `--erase` to \
          remove it with its disks unchanged"

@@ -21,7 +21,7 @@ use crate::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     path::PathBuf,
 };
 use stead_cluster_file::ClusterSpec;
@@ -163,6 +163,25 @@ impl Prepared {
     /// Fails if a node's address differs from the published one. Stead could no longer reach that node, and removing or
     /// inserting a list entry renumbers the nodes after it.
     pub(super) fn check_addresses(&self) -> Result<(), ClusterError> {
+        for NodeConfig { spec, .. } in
+            self.configs.iter().filter(|c| self.record.members.contains(&c.spec.name))
+        {
+            let old =
+                bare_metal::spec(&self.layout, &spec.name)?.and_then(|old| old.engine).map(|old| old.address);
+            let is_elsewhere = |old: &SocketAddr| {
+                spec.engine.as_ref().is_some_and(|new| {
+                    new.address != *old && Some(new.address.ip()) != agent_address(spec).map(|own| own.ip())
+                })
+            };
+            if let Some(old) = old.filter(is_elsewhere) {
+                let reason = format!(
+                    "the engine's address on {} would change; add {} to its `addresses`",
+                    spec.name,
+                    old.ip()
+                );
+                return Err(RequestError::Key { key: "nodes".to_owned(), reason }.into());
+            }
+        }
         let Some((node, ..)) = self.changed_addresses()?.into_iter().next() else { return Ok(()) };
         let reason = format!(
             "the address of {node} would change; keep it with `addresses`, or restart `stead cluster serve` to change it"

@@ -25,15 +25,27 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Adds the disks of the surplus servers that the user has named.
 ///
 /// # Errors
-/// Fails if such a server cannot wipe its disks.
+/// Fails if such a server cannot wipe its disks. Also fails for an unknown name, because a typing error would otherwise remove
+/// the server with its disks unchanged.
 pub(super) async fn observe(
+    layout: &Layout,
     desired: &Desired,
     agents: &Agents,
     observed: &mut Observed,
 ) -> Result<(), ClusterError> {
-    let is_retired = |node: &NodeName| {
-        desired.consent.erase.contains(node) && desired.nodes.iter().all(|want| want.machine.name != *node)
-    };
+    let is_wanted = |node: &NodeName| desired.nodes.iter().any(|want| want.machine.name == *node);
+    let retired = Retired::load(layout)?.certificates;
+    for node in
+        desired.consent.erase.iter().filter(|node| !is_wanted(node) && !observed.nodes.contains_key(*node))
+    {
+        if !retired.contains_key(node) {
+            return Err(RequestError::MetalEraseUnknown(node.clone()).into());
+        }
+        observed
+            .network_warnings
+            .push(format!("{node} was removed earlier, so this command wipes none of its disks"));
+    }
+    let is_retired = |node: &NodeName| desired.consent.erase.contains(node) && !is_wanted(node);
     for (node, seen) in observed.nodes.iter_mut().filter(|(node, _)| is_retired(node)) {
         let refuse = |reason| RequestError::MetalWipe { node: node.clone(), reason };
         let agent = agents.get(node).ok_or_else(|| refuse("it does not respond"))?;

@@ -192,7 +192,7 @@ impl Target for MetalCluster {
             }
         }
         let MemberSteps { nodes: NodeSteps { cluster, desired, events, .. }, record, .. } = &mut self.steps;
-        retirement::observe(desired, &agents, &mut observed).await?;
+        retirement::observe(&cluster.layout, desired, &agents, &mut observed).await?;
         observe::with_engines(&cluster.layout, observed, &agents, record.get_mut(), desired, events).await
     }
 

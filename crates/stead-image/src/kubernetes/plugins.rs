@@ -37,6 +37,12 @@ impl Plugins {
         let before = self.0.len();
         for entry in fs::read_dir(path).at("read", path)? {
             let file = entry.at("read", path)?.path();
+            if !file.try_exists().at("stat", &file)? {
+                return Err(ImageError::input(
+                    file.display().to_string(),
+                    "the symlink's target does not exist",
+                ));
+            }
             let metadata = fs::metadata(&file).at("stat", &file)?;
             if metadata.is_file() && metadata.permissions().mode() & 0o111 != 0 {
                 self.add_file(&file)?;

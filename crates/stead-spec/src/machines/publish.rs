@@ -38,6 +38,9 @@ impl std::str::FromStr for Publish {
             ))
         };
         let without_udp = s.strip_suffix("/udp");
+        if without_udp.is_none() && s.contains('/') {
+            return Err(bad("the only suffix is /udp"));
+        }
         let mut parts = without_udp.unwrap_or(s).rsplitn(3, ':');
         let (port, node, listen) = match (parts.next(), parts.next(), parts.next()) {
             (Some(p), Some(n), Some(l)) => (p, n, l),

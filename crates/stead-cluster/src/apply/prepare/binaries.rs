@@ -40,6 +40,7 @@ pub(crate) fn needed_releases(
     (image_store, image): (&Store, &Manifest),
     store: &Store,
 ) -> Result<BTreeMap<NodeName, KubernetesVersion>, ClusterError> {
+    spec.split().iter().try_for_each(|cluster| check_named_versions(cluster, image))?;
     let nodes = spec.resolve();
     let wanted =
         nodes.iter().filter_map(|node| Some((node.name.clone(), spec.kubernetes_version(node)?.clone())));
@@ -54,6 +55,28 @@ pub(crate) fn needed_releases(
     };
     needed.retain(|_, version| !ALL.iter().all(|name| has(name, version)));
     Ok(needed)
+}
+
+/// Refuses a node's own version before it is downloaded, if the file and the image's manifest show that it does not fit the
+/// first control plane. [`check`] examines the binaries themselves.
+fn check_named_versions(cluster: &ClusterSpec, image: &Manifest) -> Result<(), RequestError> {
+    let Some(options) = cluster.kubernetes.as_ref().filter(|options| options.from.is_none()) else {
+        return Ok(());
+    };
+    let members = Vec::from_iter(cluster.resolve().into_iter().filter(|node| node.is_member));
+    let Some(first) = members.first() else { return Ok(()) };
+    let in_image = || image.engine_version()?.parse().ok();
+    let Some(api) = cluster.kubernetes_version(first).cloned().or_else(in_image) else { return Ok(()) };
+    for node in &members[1..] {
+        let Some(own) = options.nodes.get(&node.name).and_then(|own| own.version.as_ref()) else { continue };
+        let found = Versions::from_iter(ALL.map(|name| (name.to_owned(), Some(own.clone()))));
+        if let Some(reason) = refused_skew(false, &found, &api) {
+            let (key, reason) =
+                (format!("kubernetes.nodes.{}.version", node.name), format!("on {}, {reason}", node.name));
+            return Err(RequestError::Key { key, reason });
+        }
+    }
+    Ok(())
 }
 
 /// Adds the layers of binaries to the desired members, and fills in the versions. A release goes below a node's

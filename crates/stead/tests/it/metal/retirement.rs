@@ -77,6 +77,9 @@ fn a_named_server_is_wiped_and_can_return_as_a_new_one() {
     let refused = stead(&w, &lan, &["up", &file, "--erase", "n2"]);
     assert!(refused.code == 2 && refused.stderr.contains("it does not respond"), "{refused:?}");
 
+    let misspelt = stead(&w, &lan, &["up", &file, "--erase", "m2"]);
+    assert!(misspelt.code == 2 && misspelt.stderr.contains("not a server"), "{misspelt:?}");
+
     let mut second = lan.machine(&w, 2, &data, &options);
     ok(&w, &lan, &["up", &plain_rack(&w, lan.name, &[1, 2])]);
     ok(&w, &lan, &["exec", "-T", lan.name, "n2", "--", "sync"]);
