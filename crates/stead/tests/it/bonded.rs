@@ -28,7 +28,7 @@ fn kubernetes_on_a_bonded_vlan_survives_the_loss_of_a_link() {
     const LAB: &str = "bonded";
     let w = World::new(&["kubernetes-metal"]);
     w.ok(&["up", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/labs/kubernetes/bonded.yaml")]);
-    w.ok(&["cluster", "wait", LAB, "--timeout", "10m"]);
+    w.ok(&["cluster", "wait", LAB, "--timeout", "10min"]);
     let kube = Kube::new(&w, LAB);
     assert!(w.exec(LAB, "node2", &["readlink", "/sys/class/net/eth1/device/driver"]).ends_with("/e1000e\n"));
     let addresses = kube.json(&["get", "node", "node2"])["status"]["addresses"].to_string();
