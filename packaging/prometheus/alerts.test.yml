@@ -22,6 +22,28 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: lab, severity: warning, kind: engine-rebalancer, level: warning}
             exp_annotations: {summary: "lab: engine-rebalancer"}
+  - name: a lagging replica alerts with its cluster and instance
+    interval: 1m
+    input_series:
+      - series: stead_fleet_problem{cluster="lab",kind="replica-lagging",level="warning",member="node2",subject="db"}
+        values: 1x40
+    alert_rule_test:
+      - eval_time: 31m
+        alertname: SteadFleetWarning
+        exp_alerts:
+          - exp_labels: {cluster: lab, severity: warning, kind: replica-lagging, level: warning, member: node2, subject: db}
+            exp_annotations: {summary: "lab: replica-lagging on node2: db"}
+  - name: a failing check alerts sooner than other warnings
+    interval: 1m
+    input_series:
+      - series: stead_fleet_problem{cluster="lab",kind="service-down",level="warning",member="node2",subject="db"}
+        values: 1x10
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: SteadFleetServiceDown
+        exp_alerts:
+          - exp_labels: {cluster: lab, severity: critical, kind: service-down, level: warning, member: node2, subject: db}
+            exp_annotations: {summary: "lab: db on node2 fails its check"}
   - name: silence alerts
     interval: 1m
     input_series:

@@ -14,6 +14,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.kind }}{{ with $labels.member }} on {{ . }}{{ end }}{{ with $labels.subject }}: {{ . }}{{ end }}"
+      - alert: SteadFleetServiceDown
+        expr: stead_fleet_problem{kind="service-down"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.subject }} on {{ $labels.member }} fails its check"
       - alert: SteadFleetUnreachable
         expr: stead_fleet_health == 3
         for: 5m

@@ -40,6 +40,13 @@ pub struct InstanceId {
     pub name: String,
 }
 
+impl InstanceId {
+    /// Returns whether a user means this instance by `name`, which is `NAME` in the default project or `PROJECT/NAME`.
+    pub fn is_named(&self, name: &str) -> bool {
+        name.split_once('/').unwrap_or(("default", name)) == (&self.project, &self.name)
+    }
+}
+
 impl fmt::Display for InstanceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.project.as_str() {

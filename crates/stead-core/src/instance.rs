@@ -42,7 +42,31 @@ pub const TERRAFORM: &str = "user.access_interface";
 pub const OOM_SKIP: &str = "user.oomSkip";
 /// Written by Stead to record when and why it stopped the instance.
 pub const STOPPED: &str = "user.stead.stopped";
+/// A shell command that exits with 0 inside the instance if its service works.
+pub const CHECK: &str = "user.stead.check";
+/// The time in which [`CHECK`] must pass after the instance has started.
+pub const CHECK_TIMEOUT: &str = "user.stead.check.timeout";
+/// The interval at which the instance's replica is refreshed.
+pub const REPLICA: &str = "user.stead.replica";
+/// The interval at which the instance is backed up.
+pub const BACKUP: &str = "user.stead.backup";
 
+/// Written by Stead to tell an instance from a later one of the same name. Its replicas have the same value.
+pub const UNIT: &str = "user.stead.unit";
+/// Written by Stead on a replica, to record its instance and its recovery point.
+pub const REPLICA_OF: &str = "user.stead.replica-of";
+/// Written by Stead on an original that a failover has renamed in the database, until its files are renamed too.
+pub const DIVERGED: &str = "user.stead.diverged";
+/// Written by Stead on a promoted replica, to record the member to which a failback moves it.
+pub const HOME: &str = "user.stead.home";
+/// Written by Stead to record the time of the instance's last complete backup.
+pub const BACKED_UP: &str = "user.stead.backed-up";
+/// Written by Stead on an imported backup, until it has the names and settings of its instance.
+pub const IMPORTING: &str = "user.stead.importing";
+/// Written by Stead while it has paused the instance for a recovery point.
+pub const PAUSED: &str = "user.stead.paused";
+/// Written by Stead on the copy of a custom volume, until the move of its instance has ended.
+pub const ARRIVING: &str = "user.stead.arriving";
 /// Written by Stead while it moves an instance by copying it. Stead changes some settings so that the copy and the
 /// original do not conflict. This key holds their original values as JSON, to be restored after the move.
 pub const IDENTITY: &str = "user.stead.identity";

@@ -5,7 +5,8 @@
 //! | [`observe`] | reads a cluster into a snapshot |
 //! | [`plan`] | computes verified plans for existing and new instances |
 //! | [`rebalance`] | executes moves, with a journal that survives crashes |
-//! | [`maintenance`] | evacuates, fails over and restores members, and repairs interrupted moves |
+//! | [`maintenance`] | evacuates, fails over, restores and removes members, and repairs interrupted moves |
+//! | [`replication`], [`backups`] | keep replicas of instances, and their backups in a restic repository |
 //! | [`upgrade`] | upgrades the hosts or the engine |
 //! | [`health`] | evaluates the quorum, members, storage and instances |
 //! | [`database`], [`recovery`] | backs up and restores the database, and recovers from quorum loss |
@@ -21,9 +22,11 @@
 
 pub mod access;
 pub mod audit;
+pub mod backups;
 pub mod channel;
 mod daemon;
 pub mod database;
+pub mod evacuation_record;
 pub mod frontend;
 pub mod health;
 pub mod image_sync;
@@ -36,6 +39,7 @@ pub mod observe;
 pub mod plan;
 pub mod rebalance;
 pub mod recovery;
+pub mod replication;
 mod request;
 pub mod scriptlet;
 mod settings;

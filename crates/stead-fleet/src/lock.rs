@@ -32,6 +32,15 @@ const MEMBER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(90);
 /// engine upgrade rejects changes indefinitely.
 const RELEASE_AFTER_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The operations that timers run. They hold the lock briefly, so other commands wait for them.
+pub const REPLICATE: &str = "replicate";
+pub const BACKUP: &str = "backup-instances";
+/// The operation that does not wait for them, because their host may be the dead one.
+pub const FAILOVER: &str = "failover";
+const ROUTINE_TIMEOUT: Duration = Duration::from_secs(600);
+/// A command has the lock file for a moment before and after it has the key.
+const UNKNOWN_HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Start of the engines' error message when a member did not accept a configuration change.
 const PEER_NOTIFY_FAILED: &str = "failed to notify peer";
 
@@ -46,6 +55,12 @@ pub struct Holder {
     pub since: Timestamp,
     /// Identifies the holder's state directory.
     pub id: String,
+}
+
+impl Holder {
+    fn is_routine(&self) -> bool {
+        [REPLICATE, BACKUP].contains(&self.operation.as_str())
+    }
 }
 
 impl Stored for Holder {
@@ -133,7 +148,27 @@ pub struct Lock {
 }
 
 impl Lock {
+    /// Takes the lock, after waiting for a replication or a backup that holds it.
     pub async fn acquire(client: &Client, claim: Claim<'_>) -> Result<Self, LockError> {
+        let poller = Poller::new(ROUTINE_TIMEOUT, SETTLE_DELAY);
+        let mut routine_at = Duration::ZERO;
+        loop {
+            let error = match Self::try_acquire(client, claim).await {
+                Err(error @ (LockError::Held(_) | LockError::HeldLocally(_))) => error,
+                ended => return ended,
+            };
+            match current_holder(&client.server().await.map_err(request_failed("read"))?.value.config) {
+                Some(holder) if holder.is_routine() => routine_at = poller.elapsed(),
+                None if poller.elapsed() < routine_at + UNKNOWN_HOLDER_TIMEOUT => {}
+                _ => return Err(error),
+            }
+            if !poller.wait().await {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn try_acquire(client: &Client, claim: Claim<'_>) -> Result<Self, LockError> {
         let server = client.server_info().await.map_err(request_failed("read"))?;
         let local = lock_locally(claim.directory, &server.environment.certificate_fingerprint)?;
         let id = operator_id(claim.directory)?;
@@ -152,8 +187,9 @@ impl Lock {
         }
         let text = format::encode(&holder).expect("a lock holder always serializes").to_string();
         let wanted = Config::from([(KEY.to_owned(), text)]);
+        let yields = |other: &Holder| claim.take_over || claim.operation == FAILOVER && other.is_routine();
         let taken = |now: &Config| match current_holder(now) {
-            Some(other) if other.id != holder.id && !claim.take_over => None,
+            Some(other) if other.id != holder.id && !yields(&other) => None,
             now => (now.as_ref() != Some(&holder)).then(|| wanted.clone()),
         };
         let write_and_read = async || {
@@ -182,6 +218,15 @@ pub async fn check_free(client: &Client, directory: &Path, take_over: bool) -> R
     let _local = lock_locally(directory, &server.environment.certificate_fingerprint)?;
     match current_holder(&server.config) {
         Some(other) if !take_over && other.id != operator_id(directory)? => Err(LockError::Held(other)),
+        _ => Ok(()),
+    }
+}
+
+/// Like [`check_free`], but accepts a replication or a backup, which [`Lock::acquire`] deals with.
+pub async fn check_available(client: &Client, directory: &Path, take_over: bool) -> Result<(), LockError> {
+    let Err(error) = check_free(client, directory, take_over).await else { return Ok(()) };
+    match current_holder(&client.server().await.map_err(request_failed("read"))?.value.config) {
+        Some(holder) if !holder.is_routine() => Err(error),
         _ => Ok(()),
     }
 }

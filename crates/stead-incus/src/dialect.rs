@@ -78,6 +78,8 @@ impl Dialect {
             (Self::Incus, Header::Write) => "X-Incus-write",
             (Self::Incus, Header::FileName) => "X-Incus-filename",
             (Self::Incus, Header::Properties) => "X-Incus-properties",
+            (Self::Incus, Header::Name) => "X-Incus-name",
+            (Self::Incus, Header::Pool) => "X-Incus-pool",
             (Self::Lxd, Header::Uid) => "X-LXD-uid",
             (Self::Lxd, Header::Gid) => "X-LXD-gid",
             (Self::Lxd, Header::Mode) => "X-LXD-mode",
@@ -85,6 +87,8 @@ impl Dialect {
             (Self::Lxd, Header::Write) => "X-LXD-write",
             (Self::Lxd, Header::FileName) => "X-LXD-filename",
             (Self::Lxd, Header::Properties) => "X-LXD-properties",
+            (Self::Lxd, Header::Name) => "X-LXD-name",
+            (Self::Lxd, Header::Pool) => "X-LXD-pool",
         }
     }
 }
@@ -108,6 +112,8 @@ pub(crate) enum Header {
     FileName,
     /// The properties of an uploaded image, encoded as a query string.
     Properties,
+    Name,
+    Pool,
 }
 
 impl std::fmt::Display for Dialect {

@@ -8,7 +8,7 @@
 //! - A `bridged` or `macvlan` NIC on an unmanaged parent interface does not block a move. The caller must check that
 //!   the target has the interface.
 //! - `cluster.evacuate=migrate` overrides only the blockers that concern networking. A disk or hardware device still
-//!   blocks the move unless it is listed in [`PORTABLE_DEVICES`], because a volume or path with the same name on
+//!   blocks the move unless it is listed in `user.stead.portable-devices`, because a volume or path with the same name on
 //!   another member contains different data.
 
 mod instance;
@@ -17,11 +17,12 @@ use crate::{
     Client, Dialect, Error, Request,
     dialect::version_numbers,
     request::encode,
+    requests,
     types::{Config, Instance, Network, StoragePool},
 };
 use serde::Deserialize;
 use std::{collections::BTreeSet, fmt, net::IpAddr};
-use stead_core::instance::{EVACUATE, Evacuation, PORTABLE_DEVICES, is_true, parse_bool};
+use stead_core::instance::{EVACUATE, Evacuation, is_true, parse_bool};
 
 /// Device types that pass through host hardware.
 const HOST_DEVICES: [&str; 7] =
@@ -208,9 +209,20 @@ impl MoveRules {
             forwards
                 .extend(listed.into_iter().map(|forward| Forward { network: bridge.to_owned(), ..forward }));
         }
+        let mut networks = Vec::from_iter(networks.iter().filter(|n| n.managed).cloned());
+        for bridge in
+            networks.iter_mut().filter(|n| n.kind == "bridge" && server.environment.server_clustered)
+        {
+            // Only this request has the settings of one member, such as the bridge's external interfaces.
+            let request = requests::networks::get("default", &bridge.name);
+            let request = request.query("target", &server.environment.server_name);
+            if let Ok(local) = client.fetch::<Network>(&request).await {
+                bridge.config = local.config;
+            }
+        }
         Ok(Self {
             shared_pools: client.shared_pools(pools).await?,
-            networks: networks.iter().filter(|n| n.managed).cloned().collect(),
+            networks,
             forwards,
             is_old_lxd: client.dialect() == Dialect::Lxd
                 && lxd_deletes_original(&server.environment.server_version),
@@ -238,6 +250,22 @@ impl MoveRules {
     /// Backups and leased addresses are checked only if the instance was fetched with its state. Settings that
     /// deliberately pin an instance are checked by [`Instance::unmovable`].
     pub fn blocker(&self, instance: &Instance) -> Option<MoveBlocker> {
+        self.first_blocker(instance, |_| true)
+    }
+
+    /// Like [`Self::blocker`], for a caller that also moves the instance's [`Instance::own_volumes`].
+    pub fn blocker_besides_volumes(&self, instance: &Instance) -> Option<MoveBlocker> {
+        self.first_blocker(instance, |blocker| match blocker {
+            MoveBlocker::LocalVolume { device, .. } => is_dependent(&instance.expanded_devices[device]),
+            _ => true,
+        })
+    }
+
+    fn first_blocker(
+        &self,
+        instance: &Instance,
+        counts: impl Fn(&MoveBlocker) -> bool,
+    ) -> Option<MoveBlocker> {
         if instance.is_opennebula_vm() {
             return Some(MoveBlocker::OpenNebula);
         }
@@ -252,7 +280,23 @@ impl MoveRules {
                 listen_address: forward.listen_address.clone(),
             })
         };
-        self.config_blocker(instance).or_else(|| self.device_blockers(instance).next()).or_else(forward)
+        self.config_blocker(instance).or_else(|| self.device_blockers(instance).find(counts)).or_else(forward)
+    }
+
+    /// Returns the managed bridges through which an instance reaches only the instances on its own member. NICs that the
+    /// user has declared movable do not count.
+    pub fn local_bridges<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = &'a str> {
+        let spans_members = |(key, value): (&String, &String)| {
+            !value.is_empty() && (key == "bridge.external_interfaces" || key.starts_with("tunnel."))
+                || key == "bridge.mode" && value == "fan"
+        };
+        let is_local = move |name: &&str| {
+            self.network(name).is_some_and(|n| n.kind == "bridge" && !n.config.iter().any(spans_members))
+        };
+        let nics = instance.expanded_devices.iter().filter(|(name, device)| {
+            value(device, "type") == "nic" && !instance.is_portable(name) && !forces_migration(instance)
+        });
+        nics.map(|(_, nic)| network_of(nic)).filter(is_local)
     }
 
     /// Returns whether the engine's default evacuation is certain to leave the instance on its member.
@@ -307,14 +351,12 @@ impl MoveRules {
     /// Returns the blockers from an instance's devices, except those that its configuration overrides.
     fn device_blockers<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = MoveBlocker> + 'a {
         instance.expanded_devices.iter().filter_map(move |(name, device)| {
-            let mut portable = instance.setting(PORTABLE_DEVICES).unwrap_or("").split(',');
             // A dependent volume moves together with its instance.
             let follows = |blocker: &MoveBlocker| {
                 matches!(blocker, MoveBlocker::HostNetwork { .. }) || is_dependent(device)
             };
             let blocker = self.device_blocker(name, device)?;
-            let overridden = portable.any(|listed| listed.trim() == name)
-                || forces_migration(instance) && follows(&blocker);
+            let overridden = instance.is_portable(name) || forces_migration(instance) && follows(&blocker);
             (!overridden).then_some(blocker)
         })
     }
@@ -373,6 +415,12 @@ impl MoveRules {
 /// Returns whether the engine moves this disk's volume together with the instance (Incus API extension `dependent`).
 pub fn is_dependent(disk: &Config) -> bool {
     is_true(disk.get("dependent").map(String::as_str))
+}
+
+/// Returns the pool and name of the custom volume that a device attaches, in whole or in part.
+pub fn volume_of(device: &Config) -> Option<(&str, &str)> {
+    let (pool, name) = (value(device, "pool"), value(device, "source").split('/').next()?);
+    (value(device, "type") == "disk" && !pool.is_empty() && !name.is_empty()).then_some((pool, name))
 }
 
 /// Returns whether `cluster.evacuate` forces a move, in which case the engines skip their device checks.

@@ -5,7 +5,10 @@
 
 use std::fmt;
 use stead_core::engine_names::MemberName;
-use stead_incus::{Client, Error, requests::instances::InstanceSource};
+use stead_incus::{
+    Client, Error,
+    requests::{disks::Disk, instances::InstanceSource},
+};
 
 /// Why deleting some data loses nothing that the user wants. That a directory or a record exists is not evidence.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,7 +17,7 @@ pub enum Evidence {
     Named,
     /// There are no files to delete.
     Empty,
-    /// A move made this copy, the instance has never run from it, and the volume that it came from is still in place.
+    /// Stead made this copy, the instance has never run from it, and the volume that it came from is still in place.
     Unused,
     /// The member received the whole volume, and synced it without a restart in between.
     Received { by: MemberName },
@@ -61,8 +64,26 @@ pub async fn snapshot(
     evidence: Evidence,
 ) -> Result<(), Error> {
     tracing::debug!("deleting snapshot {snapshot} of {project}/{name}: {evidence}");
-    match client.delete_snapshot(project, name, snapshot).await {
-        Err(e) if e.is_not_found() => Ok(()),
-        deleted => deleted,
-    }
+    unless_missing(client.delete_snapshot(project, name, snapshot).await)
+}
+
+/// Deletes a stopped instance or an unused custom volume, if it exists.
+pub async fn disk(client: &Client, disk: &Disk, evidence: &Evidence) -> Result<(), Error> {
+    tracing::debug!("deleting {disk}: {evidence}");
+    unless_missing(client.complete(&disk.delete()).await)
+}
+
+/// Deletes a snapshot of a disk, if it exists.
+pub async fn disk_snapshot(
+    client: &Client,
+    disk: &Disk,
+    snapshot: &str,
+    evidence: &Evidence,
+) -> Result<(), Error> {
+    tracing::debug!("deleting snapshot {snapshot} of {disk}: {evidence}");
+    unless_missing(client.complete(&disk.delete_snapshot(snapshot)).await)
+}
+
+fn unless_missing(deleted: Result<(), Error>) -> Result<(), Error> {
+    deleted.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }

@@ -38,6 +38,11 @@ pub fn sql_string(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
+/// Like [`sql_string`], for a statement that is sent with others. The engines split them at every semicolon.
+pub fn sql_text(text: &str) -> String {
+    format!("CAST(x'{}' AS TEXT)", stead_os::hex(text.as_bytes()))
+}
+
 /// Column separators in table output. Incus 7 uses box-drawing characters.
 const SEPARATORS: [char; 2] = ['|', '│'];
 

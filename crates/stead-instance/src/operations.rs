@@ -1,7 +1,10 @@
 //! Finds the engine operations that are running on an instance.
 
+use std::time::Duration;
 use stead_incus::{Client, Error, Scope, types::OperationStatus};
+use stead_os::poll::Poller;
 
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Descriptions of exec and console sessions. They end when the instance stops, so a move does not wait for them.
 const SESSIONS: [&str; 2] = ["Executing command", "Showing console"];
 
@@ -25,4 +28,15 @@ fn is_work(operation: &OperationStatus) -> bool {
     operation.is_in_progress()
         && operation.class != "token"
         && !SESSIONS.contains(&operation.description.as_str())
+}
+
+/// Waits until no operation is running on an instance. The engine's own timeouts end a transfer from a dead member.
+pub async fn await_idle(client: &Client, project: &str, name: &str) -> Result<(), Error> {
+    let poller = Poller::new(IDLE_TIMEOUT, Duration::from_millis(500));
+    while is_busy(client, project, name).await? {
+        if !poller.wait().await {
+            return Err(Error::Refused { subject: name.to_owned(), why: "is busy with another operation" });
+        }
+    }
+    Ok(())
 }

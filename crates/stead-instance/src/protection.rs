@@ -2,15 +2,21 @@
 //!
 //! The engines delete the source of a move without syncing the target. Plans and the mover share this choice.
 
-use crate::{project_of, temporary::name_of_original, volumes::has_directories};
+use crate::{
+    project_of,
+    temporary::name_of_original,
+    volumes::{UNIT_DRIVERS, has_directories},
+};
 use std::collections::BTreeSet;
 use stead_core::instance::{DROP_LINKS_AND_ACLS, EVACUATE, UNPROTECTED_MOVE, is_true};
 use stead_incus::{
     Client, Error,
     mobility::is_dependent,
+    requests::disks::Disk,
     types::{Config, Instance, Network, Project, StoragePool},
 };
 
+const USE_SHELL: &str = "move it with `stead fleet` and shell access (--shell)";
 const MAX_NAME_BYTES: usize = 63;
 /// The local drivers whose containers the engine syncs after a file request.
 const COPYABLE_DRIVERS: [&str; 4] = ["btrfs", "dir", "lvm", "zfs"];
@@ -46,14 +52,18 @@ impl Protection {
 
 /// Why Stead cannot protect a move, and what would allow it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{risk}; {}set {waiver}=true on it to accept that risk",
-    remedy.as_ref().map(|remedy| format!("{remedy}, or ")).unwrap_or_default()
-)]
+#[error("{risk}{}{}", if self.remedies().is_empty() { "" } else { "; " }, self.remedies().join(", or "))]
 pub struct Unprotected {
     risk: String,
     remedy: Option<String>,
-    waiver: &'static str,
+    waiver: Option<&'static str>,
+}
+
+impl Unprotected {
+    fn remedies(&self) -> Vec<String> {
+        let waiver = self.waiver.map(|key| format!("set {key}=true on it to accept that risk"));
+        self.remedy.clone().into_iter().chain(waiver).collect()
+    }
 }
 
 /// The parts of a cluster that decide the protection.
@@ -90,8 +100,9 @@ impl Storage {
     pub fn protection(&self, instance: &Instance, access: Access) -> Result<Protection, Unprotected> {
         let refuse = |cause: String, remedy: Option<String>| {
             let risk = format!("a power cut during its move could destroy its data, because {cause}");
-            Err(Unprotected { risk, remedy, waiver: UNPROTECTED_MOVE })
+            Err(Unprotected { risk, remedy, waiver: Some(UNPROTECTED_MOVE) })
         };
+        self.check_volumes(instance, access)?;
         if is_true(instance.setting(UNPROTECTED_MOVE)) {
             return Ok(Protection::Waived);
         }
@@ -111,17 +122,16 @@ impl Storage {
             return Ok(Protection::SharedStorage);
         }
         if instance.status != "Stopped" && instance.moves_live() {
-            let remedy = format!("set {EVACUATE}=migrate on it to stop it for the move");
             return refuse(
                 "a live migration deletes the source before the target is synced".into(),
-                Some(remedy),
+                Some(stop_for_the_move()),
             );
         }
         let can_keep = has_directories(&pool.driver);
         if can_keep && access.has_shell {
             return Ok(Protection::SafetyCopy);
         }
-        let remedy = can_keep.then(|| "move it with `stead fleet` and shell access (--shell)".into());
+        let remedy = can_keep.then(|| USE_SHELL.into());
         if let Some(cause) = self.copy_obstacle(instance, &pool.driver, access) {
             return refuse(cause, remedy);
         }
@@ -130,9 +140,27 @@ impl Storage {
                 "the engine's copy from a {} pool turns hard links into separate files, and may drop ACLs",
                 pool.driver
             );
-            return Err(Unprotected { risk, remedy, waiver: DROP_LINKS_AND_ACLS });
+            return Err(Unprotected { risk, remedy, waiver: Some(DROP_LINKS_AND_ACLS) });
         }
         Ok(Protection::Replacement)
+    }
+
+    /// Fails unless the instance's custom volumes can be copied while it is stopped, and then synced.
+    fn check_volumes(&self, instance: &Instance, access: Access) -> Result<(), Unprotected> {
+        for Disk { name, driver, .. } in self.volumes_of(instance) {
+            let (cause, remedy) = if !UNIT_DRIVERS.contains(&driver.as_str()) {
+                (format!("Stead cannot sync a volume in a {driver} pool"), None)
+            } else if !access.has_shell {
+                ("the engine has no request that syncs a volume".into(), Some(USE_SHELL.into()))
+            } else if instance.status != "Stopped" && instance.moves_live() {
+                ("a live migration cannot take it along".into(), Some(stop_for_the_move()))
+            } else {
+                continue;
+            };
+            let risk = format!("its local volume {name} cannot move, because {cause}");
+            return Err(Unprotected { risk, remedy, waiver: None });
+        }
+        Ok(())
     }
 
     /// Returns why a copy could not be synced, or could not take the instance's place.
@@ -171,6 +199,10 @@ impl Storage {
             _ => false,
         }
     }
+}
+
+fn stop_for_the_move() -> String {
+    format!("set {EVACUATE}=migrate on it to stop it for the move")
 }
 
 #[cfg(test)]

@@ -14,6 +14,8 @@ pub const ORIGINAL_PREFIX: &str = "stead-original-of-";
 pub const LXD_MOVE_PREFIX: &str = "lxd-move-of-";
 /// The snapshot that serves as the base for copying the remaining changes.
 pub const BASE_SNAPSHOT: &str = "stead-move";
+/// Name prefix of the snapshots of a recovery point. A move deletes them first.
+pub const POINT_PREFIX: &str = "stead-point-";
 
 /// Lists the temporary copies and replaced originals that interrupted moves left behind. The next run deletes the
 /// duplicates.

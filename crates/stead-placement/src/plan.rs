@@ -373,6 +373,13 @@ pub enum Finding {
         /// An instance whose value is ignored.
         other: InstanceId,
     },
+    /// Instances that reach each other only while they are on one member. The caller has pinned them.
+    LocalNetwork {
+        /// The bridge that exists separately on each member.
+        network: String,
+        /// The instances that are attached to it.
+        instances: Vec<InstanceId>,
+    },
 }
 
 impl fmt::Display for Finding {
@@ -393,6 +400,12 @@ impl fmt::Display for Finding {
                 "Terraform manages {}: if the Terraform configuration sets a target, the next apply may \
                  destroy and recreate a moved instance; set user.stead.pin in that configuration to \
                  prevent the move",
+                listed(instances)
+            ),
+            Self::LocalNetwork { network, instances } => write!(
+                f,
+                "{} stay together, because the bridge {network} does not connect members; if one of them does not \
+                 need the others, list its NIC in user.stead.portable-devices",
                 listed(instances)
             ),
             Self::GroupDisagrees { group, key, one, other } => {

@@ -123,6 +123,13 @@ pub enum Constraint {
         /// The name of the custom volume.
         name: String,
     },
+    /// The member has another custom volume with the name of one that would move with the instance.
+    VolumeTaken {
+        /// The pool that contains the volume.
+        pool: PoolName,
+        /// The name of the custom volume.
+        name: String,
+    },
     /// The member lacks the parent interface of one of the instance's devices.
     Parent(String),
     /// The instance's project is restricted to other cluster groups (`restricted.cluster.groups`).
@@ -158,6 +165,7 @@ impl fmt::Display for Constraint {
                 write!(f, "has a leftover volume with the instance's name in pool {pool}")
             }
             Self::Volume { pool, name } => write!(f, "has no volume {name} in pool {pool}"),
+            Self::VolumeTaken { pool, name } => write!(f, "has another volume {name} in pool {pool}"),
             Self::Parent(parent) => write!(f, "has no interface {parent}"),
             Self::Project(project) => write!(f, "is not in a cluster group that project {project} may use"),
             Self::Parameter { key, needs, why } => write!(f, "cannot set {key} to {needs}: {why}"),

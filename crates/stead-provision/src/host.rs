@@ -69,7 +69,7 @@ impl AnsibleHost {
 
     /// Returns the variables that make Ansible run commands through the engine's exec API, so that the instance needs
     /// no SSH server.
-    pub(crate) fn exec_variables(&self) -> Variables {
+    pub fn exec_variables(&self) -> Variables {
         variables(json!({
             "ansible_connection": "ssh",
             "ansible_ssh_executable": self.link,

@@ -1,9 +1,10 @@
 //! Builds Ansible inventories, and escapes the names and values that Ansible would otherwise evaluate.
 
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 
 /// Ansible connection variables for a host.
-pub(crate) type Variables = Map<String, Value>;
+pub type Variables = Map<String, Value>;
 
 /// Converts a name to an Ansible group name, which cannot contain hyphens.
 pub fn group(name: &str) -> String {
@@ -30,6 +31,7 @@ pub fn literal(value: Value) -> Value {
         Value::String(text) if ["{{", "{%", "{#", "#jinja2:"].iter().any(|start| text.contains(start)) => {
             json!({ "__ansible_unsafe": text })
         }
+        Value::Object(map) if map.contains_key("__ansible_unsafe") => Value::Object(map),
         Value::Array(items) => items.into_iter().map(literal).collect(),
         Value::Object(map) => map.into_iter().map(|(key, value)| (key, literal(value))).collect(),
         other => other,
@@ -73,5 +75,37 @@ mod tests {
                 "children": { "front_end": { "hosts": { "web1": {} } } },
             }})
         );
+    }
+}
+
+/// The hosts of a dynamic inventory, with their variables and groups.
+#[derive(Debug, Default)]
+pub struct Hosts {
+    variables: BTreeMap<String, Value>,
+    groups: BTreeMap<String, Vec<String>>,
+}
+
+impl Hosts {
+    pub fn has(&self, name: &str) -> bool {
+        self.variables.contains_key(name)
+    }
+
+    /// `name` must be escaped already.
+    pub fn put<'a>(&mut self, name: String, variables: Value, groups: impl IntoIterator<Item = &'a str>) {
+        for hosts in groups.into_iter().map(group) {
+            self.groups.entry(hosts).or_default().push(name.clone());
+        }
+        self.variables.insert(name, literal(variables));
+    }
+
+    /// Returns what Ansible expects for `--host`, or without `host` for `--list`.
+    pub fn document(&self, host: Option<&str>) -> Value {
+        if let Some(host) = host {
+            return self.variables.get(host).cloned().unwrap_or_else(|| json!({}));
+        }
+        let groups = self.groups.iter().map(|(name, hosts)| (name.clone(), json!({ "hosts": hosts })));
+        let mut all: Map<String, Value> = groups.collect();
+        all.insert("_meta".into(), json!({ "hostvars": self.variables }));
+        Value::Object(all)
     }
 }

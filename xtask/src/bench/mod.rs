@@ -174,6 +174,20 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::moves::run,
     },
     Benchmark {
+        name: "units",
+        description: "replication, moves, backups and restores of a container with a volume of 300 MB",
+        needs: &[Root, Programs(&["incus", "restic"])],
+        peer: None,
+        run: rows::units::run,
+    },
+    Benchmark {
+        name: "units-large",
+        description: "the same with a volume of 3 GB",
+        needs: &[Root, Programs(&["incus", "restic"])],
+        peer: None,
+        run: rows::units::run_large,
+    },
+    Benchmark {
         name: "together",
         description: "the time between the starts of faults that a scenario starts together",
         needs: &[Root, Programs(&["nft"])],

@@ -2,7 +2,7 @@
 //!
 //! Dashboards depend on the metric names. Unknown values produce no sample.
 
-use super::{ApiState, Health, Inspection, Pool, Role};
+use super::{ApiState, Health, Inspection, Pool, Recovery, Role};
 use jiff::Timestamp;
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -97,7 +97,7 @@ fn of_inspection(health: &Health, family: &mut impl FnMut(&str, &str, Samples)) 
     }
     let problems = problems.into_iter().map(|(labels, count)| (labels, count.to_string()));
     family("problem", "Number of problems with these labels.", problems.collect());
-    let Inspection { pools, database_disks, losses, not_checked, .. } = &health.inspection;
+    let Inspection { pools, database_disks, losses, recovery_points, not_checked, .. } = &health.inspection;
     let of_pools = |value: fn(&Pool) -> Option<u64>| -> Samples {
         let sample = |pool: &Pool| {
             Some((labels(&[("member", &pool.member), ("pool", &pool.name)]), value(pool)?.to_string()))
@@ -135,6 +135,23 @@ fn of_inspection(health: &Health, family: &mut impl FnMut(&str, &str, Samples)) 
         "domain_can_be_lost",
         "Whether the quorum and all instances could do without the failure domain.",
         domains,
+    );
+    let moments = |moment: fn(&Recovery) -> Option<Timestamp>| -> Samples {
+        let sample = |of: &Recovery| {
+            let names = labels(&[("project", &of.instance.project), ("name", &of.instance.name)]);
+            Some((names, moment(of)?.as_second().to_string()))
+        };
+        recovery_points.iter().filter_map(sample).collect()
+    };
+    family(
+        "replica_timestamp_seconds",
+        "Time of the data in the instance's replica.",
+        moments(|of| of.replica),
+    );
+    family(
+        "backup_timestamp_seconds",
+        "Time of the data in the instance's last backup.",
+        moments(|of| of.backup),
     );
     let skipped = vec![(String::new(), not_checked.len().to_string())];
     family("checks_skipped", "Number of checks that could not be made.", skipped);

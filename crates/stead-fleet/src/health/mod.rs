@@ -15,7 +15,7 @@ mod problem;
 mod voters;
 
 pub use crate::observe::storage::{Disk, Pool};
-pub use inspection::{InspectOptions, Inspection, MemberLoss, inspect};
+pub use inspection::{InspectOptions, Inspection, MemberLoss, Recovery, inspect};
 pub use probe::{ProbeOptions, probe};
 pub use problem::{Kind, Level, Problem};
 

@@ -83,6 +83,13 @@ pub enum Kind {
     VolumeFull,
     GroupBroken,
     NoRoom,
+    /// An instance's own check fails.
+    ServiceDown,
+    ReplicaLagging,
+    BackupOverdue,
+    /// A copy of an instance takes space until the user discards it.
+    CopyKept,
+    SettingInvalid,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

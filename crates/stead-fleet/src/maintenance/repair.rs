@@ -3,7 +3,10 @@
 //! The engine refuses to move an instance to a member that has a volume of its name, and its API cannot delete such a
 //! volume (cmd/incusd/storage_volumes.go). A repair therefore needs shell access. [`crate::volumes`] does the work.
 
-use super::transfer_dirs::{self, TransferDir};
+use super::{
+    copies,
+    transfer_dirs::{self, TransferDir},
+};
 use crate::{
     deletion::Evidence,
     instance::id_of,
@@ -17,6 +20,8 @@ use crate::{
 use jiff::ZonedDateTime;
 use std::path::Path;
 use stead_core::{Failure, FailureKind};
+use stead_incus::types::Instance;
+use stead_instance::unit::{UnitError, promotion};
 use stead_placement::snapshot::{Constraint, InstanceId, MemberName};
 
 /// What the user asks for.
@@ -39,6 +44,8 @@ pub enum Outcome {
         instance: InstanceId,
         missing_snapshots: Vec<String>,
     },
+    /// A replica has become this instance.
+    Promoted(InstanceId),
     Kept(VolumeError),
 }
 
@@ -72,6 +79,8 @@ pub enum RepairError {
     Journal(#[from] JournalError),
     #[error(transparent)]
     Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Unit(#[from] UnitError),
 }
 
 impl Failure for RepairError {
@@ -79,12 +88,14 @@ impl Failure for RepairError {
         match self {
             Self::Journal(source) => source.failure_kind(),
             Self::Volume(source) => source.failure_kind(),
+            Self::Unit(source) => source.failure_kind(),
         }
     }
     fn hint(&self) -> Option<String> {
         match self {
             Self::Journal(source) => source.hint(),
             Self::Volume(source) => source.hint(),
+            Self::Unit(source) => source.hint(),
         }
     }
 }
@@ -100,16 +111,23 @@ pub async fn repair(
     // Locking the journal prevents a concurrent rebalance, which might be using these volumes.
     let (journal, past) = Journal::open(journals, &facts.fingerprint)?;
     let mut run = Run { volumes, facts, journal, dry_run, report: Report::default() };
+    // Until then, the files of a diverged original look like a leftover of the instance that has replaced it.
+    for instance in facts.instances.iter().filter(|i| !dry_run && volumes.shell.reaches(&i.location)) {
+        Box::pin(promotion::finish_diverged(volumes, instance, &facts.instances)).await?;
+    }
+    if let Task::Discard(name) | Task::PutBack(name) = task
+        && let Some(copy) = copies::find(&facts.instances, name)
+    {
+        Box::pin(run.settle_copy(copy, name, matches!(task, Task::PutBack(_)))).await?;
+        return Ok(run.report);
+    }
     let survey = run.survey(&past).await?;
     match task {
         Task::Remove(names) => {
-            let is_name_of = |name: &str, id: &InstanceId| {
-                name == id.to_string() || name == format!("{}/{}", id.project, id.name)
-            };
-            let is_named = |id: &InstanceId| names.iter().any(|name| is_name_of(name, id));
+            let is_named = |id: &InstanceId| names.iter().any(|name| id.is_named(name));
             let of_leftovers = survey.leftovers.iter().map(|leftover| leftover.instance.clone());
             let known: Vec<InstanceId> = facts.instances.iter().map(id_of).chain(of_leftovers).collect();
-            let is_unknown = |name: &&String| !known.iter().any(|id| is_name_of(name, id));
+            let is_unknown = |name: &&String| !known.iter().any(|id| id.is_named(name));
             run.report.unknown_names = names.iter().filter(is_unknown).cloned().collect();
             run.remove_redundant(&survey, |id| names.is_empty() || is_named(id)).await?;
             if names.is_empty() {
@@ -163,6 +181,26 @@ impl Run<'_> {
         }
         survey.leftovers.sort();
         Ok(survey)
+    }
+
+    async fn settle_copy(&mut self, copy: &Instance, name: &str, is_put_back: bool) -> Result<(), UnitError> {
+        let (volumes, dry_run) = (self.volumes, self.dry_run);
+        volumes.host(&copy.location).await?;
+        let outcome = match is_put_back {
+            true => Outcome::Promoted(copies::put_back(volumes, copy, &self.facts.instances, dry_run).await?),
+            false => {
+                copies::discard(volumes, copy, dry_run).await.map(|()| Outcome::Removed(Evidence::Named))?
+            }
+        };
+        self.report.findings.push(Finding {
+            description: format!("{} has {} with its volumes", copy.location, id_of(copy)),
+            member: copy.location.as_str().into(),
+            name: name.to_owned(),
+            can_be_put_back: false,
+            commands: Vec::new(),
+            outcome: if dry_run { Outcome::Listed } else { outcome },
+        });
+        Ok(())
     }
 
     async fn transfer_dirs(&mut self) -> Vec<TransferDir> {

@@ -2,7 +2,7 @@
 //!
 //! The planner and the preflight check of a move share these constraints. Capacity is left to `stead-placement`.
 
-use crate::instance::{project_of, project_or_default, units};
+use crate::instance::{id_of, project_of, project_or_default, units};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use stead_core::instance::{EVACUATE, UNPROTECTED_MOVE, is_true};
@@ -12,7 +12,7 @@ use stead_incus::{
     requests,
     types::{Devices, Instance, Member, Network, Project, StoragePool, Volume},
 };
-use stead_instance::protection::Storage;
+use stead_instance::{mover::Arrival, protection::Storage, unit};
 use stead_placement::snapshot::{Constraint, MemberName, PoolName};
 
 /// Number of requests in flight.
@@ -25,8 +25,8 @@ pub struct Volumes {
     index: HashSet<(bool, String, String, String)>,
     /// The member, project and full name of each volume of an instance or of its snapshots.
     of_instances: HashSet<[String; 3]>,
-    /// The size in bytes of each custom volume that has one, by member, project and name.
-    sizes: HashMap<[String; 3], u64>,
+    /// The custom volumes, by member, project and name.
+    custom: HashMap<[String; 3], Volume>,
 }
 
 impl Volumes {
@@ -44,9 +44,8 @@ impl Volumes {
         };
         let record =
             |v: &Volume| [v.location.clone(), project_or_default(&v.project).to_owned(), v.name.clone()];
-        let size = |v: &Volume| Some((record(v), units::bytes(v.config.get("size")?)?));
         Self {
-            sizes: all.iter().filter(|v| v.kind == "custom").filter_map(size).collect(),
+            custom: all.iter().filter(|v| v.kind == "custom").map(|v| (record(v), v.clone())).collect(),
             index: all.iter().filter_map(key).collect(),
             of_instances: all.iter().filter(|v| is_instance_volume(v)).map(record).collect(),
         }
@@ -151,9 +150,19 @@ impl ClusterResources {
         if self.projects.iter().any(|p| p.name == project && p.excludes(member)) {
             return Some(Constraint::Project(project.to_owned()));
         }
+        // A new instance has no member yet, and must be created beside its volumes.
+        let moving = if instance.location.is_empty() { BTreeSet::new() } else { self.own_volumes(instance) };
         for (pool, source) in disks(&instance.expanded_devices) {
             let Some(volumes) = self.volumes.get(pool) else { continue };
             match source.map(base) {
+                Some(volume) if moving.contains(&(pool, volume)) => {
+                    // A move deletes the copy that an earlier attempt has left.
+                    let is_own =
+                        |there: &Volume| Arrival::of(there).is_some_and(|a| a.instance == id_of(instance));
+                    if self.custom_volume(project, name, pool, volume).is_some_and(|there| !is_own(there)) {
+                        return Some(Constraint::VolumeTaken { pool: pool.into(), name: volume.to_owned() });
+                    }
+                }
                 Some(volume) if !volumes.has(false, name, self.volume_project(project), volume) => {
                     return Some(Constraint::Volume {
                         pool: PoolName(pool.to_owned()),
@@ -181,8 +190,34 @@ impl ClusterResources {
 
     /// Returns the size in bytes of a custom volume that `instance` mounts from a local pool, if the volume has one.
     pub fn volume_size(&self, instance: &Instance, pool: &str, source: &str) -> Option<u64> {
-        let key = [&instance.location, self.volume_project(project_of(instance)), base(source)];
-        self.volumes.get(pool)?.sizes.get(&key.map(str::to_owned)).copied()
+        let volume = self.custom_volume(project_of(instance), &instance.location, pool, base(source))?;
+        units::bytes(volume.config.get("size")?)
+    }
+
+    /// Returns the custom volume that an instance of `project` on `member` finds in a local pool.
+    pub fn custom_volume(&self, project: &str, member: &str, pool: &str, name: &str) -> Option<&Volume> {
+        self.volumes.get(pool)?.custom.get(&[member, self.volume_project(project), name].map(str::to_owned))
+    }
+
+    /// Lists the custom volumes of local pools, without snapshots, each with its pool.
+    pub fn custom_volumes(&self) -> impl Iterator<Item = (&str, &Volume)> {
+        let all =
+            self.volumes.iter().flat_map(|(pool, all)| all.custom.values().map(move |v| (pool.as_str(), v)));
+        all.filter(|(_, volume)| !volume.name.contains('/'))
+    }
+
+    /// Returns the pool and name of each custom volume that moves with `instance`.
+    pub fn own_volumes<'a>(&self, instance: &'a Instance) -> BTreeSet<(&'a str, &'a str)> {
+        instance.own_volumes(|pool| self.is_shared(pool))
+    }
+
+    /// Returns what ties an instance or one of its volumes to its member.
+    pub fn tie(&self, instance: &Instance) -> Option<String> {
+        let of_volume = |(pool, name)| {
+            unit::tie(instance, self.custom_volume(project_of(instance), &instance.location, pool, name)?)
+        };
+        let blocker = self.rules.blocker_besides_volumes(instance).map(|blocker| blocker.to_string());
+        blocker.or_else(|| self.own_volumes(instance).into_iter().find_map(of_volume))
     }
 
     /// Returns the project that stores the custom volumes of `project`.
@@ -280,7 +315,7 @@ mod tests {
         let (a, b) = (member("a", &["default"]), member("b", &["default", "east"]));
         let data: &[(&str, &str)] =
             &[("type", "disk"), ("path", "/srv"), ("pool", "local"), ("source", "data/snap")];
-        let with_data = instance(&[ROOT, data]);
+        let with_data = Instance { location: String::new(), ..instance(&[ROOT, data]) };
         let lacking = resources(vec![volume("container", "c1", "a"), volume("custom", "data", "a")], &[]);
         let want = Constraint::Volume { pool: PoolName("local".into()), name: "data".into() };
         assert_eq!(lacking.constraint(&with_data, &b), Some(want.clone()));
@@ -290,6 +325,9 @@ mod tests {
         assert_eq!(resources(vec![other_project], &[]).constraint(&with_data, &b), Some(want));
         let has = resources(vec![volume("custom", "data", "b")], &[]);
         assert_eq!(has.constraint(&with_data, &b), None);
+        // An existing instance takes its volume along.
+        let taken = Constraint::VolumeTaken { pool: "local".into(), name: "data".into() };
+        assert_eq!([&lacking, &has].map(|r| r.constraint(&instance(&[ROOT, data]), &b)), [None, Some(taken)]);
 
         let nic: &[(&str, &str)] = &[("type", "nic"), ("nictype", "macvlan"), ("parent", "br7")];
         assert_eq!(has.constraint(&instance(&[ROOT, nic]), &b), Some(Constraint::Parent("br7".into())));

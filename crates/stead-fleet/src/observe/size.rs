@@ -9,11 +9,15 @@ use crate::{
     shell::Shell,
 };
 use std::collections::BTreeMap;
-use stead_incus::{Client, Error, Feature, types::Instance};
-use stead_instance::volume_path;
+use stead_incus::{Client, Error, Feature, requests::disks::Disk, types::Instance};
+use stead_instance::{
+    unit::point,
+    volume_path,
+    volumes::{Volumes, has_directories},
+};
 use stead_placement::snapshot::InstanceId;
 
-/// The size of a root disk, as far as it is known.
+/// The size of what a move copies, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Size {
     /// `None` if unknown.
@@ -22,8 +26,8 @@ pub struct Size {
     pub at_least_mib: u64,
 }
 
-/// Measures an instance's root disk. Disks on shared storage and attached volumes are not copied and count as zero.
-/// `images` caches image sizes between calls.
+/// Measures an instance's root disk and the volumes that move with it. Disks on shared storage are not copied and count as
+/// zero. `images` caches image sizes between calls.
 ///
 /// A server that cannot measure a volume is not an error.
 pub async fn measure(
@@ -33,15 +37,38 @@ pub async fn measure(
     images: &mut ImageSizes,
     instance: &Instance,
 ) -> Result<Size, Error> {
+    let mut total = Size { mib: Some(0), at_least_mib: 0 };
     for (device, pool, limit) in disks(&instance.expanded_devices) {
         let is_root = instance.expanded_devices[device].get("path").is_some_and(|p| p == "/");
         if is_root && !facts.resources.is_shared(pool) {
             let size = measure_root(client, shell, images, pool, instance).await?;
             // Fall back to the disk's size limit, which is an upper bound.
-            return Ok(Size { mib: size.mib.or((limit > 0).then_some(limit)), ..size });
+            total = Size { mib: size.mib.or((limit > 0).then_some(limit)), ..size };
         }
     }
-    Ok(Size { mib: Some(0), at_least_mib: 0 })
+    for disk in facts.resources.storage().volumes_of(instance) {
+        let used = of_disk(Volumes { client, shell }, &disk, true).await?.map(mib);
+        let limit = facts.resources.volume_size(instance, &disk.pool, &disk.name).map(mib);
+        total.mib = total.mib.zip(used.or(limit)).map(|(sum, volume)| sum + volume);
+        total.at_least_mib += used.unwrap_or(0);
+    }
+    Ok(total)
+}
+
+/// Returns the bytes that a disk uses. The engine's figure serves for pools without directories, and omits snapshots.
+pub(crate) async fn of_disk(
+    volumes: Volumes<'_>,
+    disk: &Disk,
+    with_snapshots: bool,
+) -> Result<Option<u64>, Error> {
+    if has_directories(&disk.driver)
+        && let Ok(host) = volumes.host(&disk.member).await
+        && let Ok(Some(kib)) = host.disk_usage_kib(disk, with_snapshots).await
+    {
+        return Ok(Some(kib << 10));
+    }
+    volume_usage(volumes.client, &disk.pool, &disk.project, (disk.volume_type(), &disk.name), &disk.member)
+        .await
 }
 
 /// Measures a root disk in `pool`. Tries the volume's state first and `du` second. If neither gives a size, uses the
@@ -53,8 +80,10 @@ pub async fn measure_root(
     pool: &str,
     instance: &Instance,
 ) -> Result<Size, Error> {
-    let measured = match volume_usage(client, pool, instance).await? {
-        Some(mib) => Some(mib),
+    let kind = if instance.kind == "virtual-machine" { "virtual-machine" } else { "container" };
+    let volume = (kind, instance.name.as_str());
+    let measured = match volume_usage(client, pool, project_of(instance), volume, &instance.location).await? {
+        Some(bytes) => Some(mib(bytes)),
         None => du_usage(client, shell, pool, instance).await,
     };
     let at_least_mib = match measured {
@@ -64,14 +93,18 @@ pub async fn measure_root(
     Ok(Size { mib: measured, at_least_mib })
 }
 
-async fn volume_usage(client: &Client, pool: &str, instance: &Instance) -> Result<Option<u64>, Error> {
+async fn volume_usage(
+    client: &Client,
+    pool: &str,
+    project: &str,
+    (kind, name): (&str, &str),
+    member: &str,
+) -> Result<Option<u64>, Error> {
     if !client.has(Feature::VolumeState).await? {
         return Ok(None);
     }
-    let (project, name) = (project_of(instance), &instance.name);
-    let kind = if instance.kind == "virtual-machine" { "virtual-machine" } else { "container" };
-    match client.volume_state(pool, project, kind, name, Some(&instance.location)).await {
-        Ok(state) => Ok(state.usage.map(|u| u.used).filter(|used| *used > 0).map(mib)),
+    match client.volume_state(pool, project, kind, name, Some(member)).await {
+        Ok(state) => Ok(state.usage.map(|u| u.used).filter(|used| *used > 0)),
         // Drivers that cannot measure usage report that with various errors.
         Err(Error::Api { .. } | Error::Shape { .. }) => Ok(None),
         Err(e) => Err(e),
@@ -86,10 +119,10 @@ async fn du_usage(client: &Client, shell: &dyn Shell, pool: &str, instance: &Ins
     let directory = crate::daemon::pools_parent(shell, &instance.location, client.dialect()).await;
     let path = volume_path(directory, pool, instance)?;
     let mut argv = ["du", "-s", "-k", path.as_str()].map(str::to_owned).to_vec();
-    if instance.snapshots.as_ref().is_some_and(|s| !s.is_empty()) {
-        // Snapshots are copied too.
-        argv.push(snapshots_path(&path));
-    }
+    // Snapshots are copied too, except for recovery points.
+    let copied =
+        instance.snapshots.iter().flatten().filter(|snapshot| !snapshot.name.starts_with(point::PREFIX));
+    argv.extend(copied.map(|snapshot| format!("{}/{}", snapshots_path(&path), snapshot.name)));
     let output = shell.run(&instance.location, &argv).await.ok().filter(|output| output.code == 0)?;
     let kib = output.stdout.lines().map(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     Some(kib.sum::<Option<u64>>()?.div_ceil(1 << 10))

@@ -6,6 +6,7 @@ use crate::{
     instance::{disks, id_of, limits, power, temporary::belongs_to},
     observe::{
         Facts, MemberFacts,
+        resources::ClusterResources,
         size::{Size, Sizes},
         usage::demand,
     },
@@ -14,6 +15,7 @@ use crate::{
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use stead_core::instance::{DOMAIN, EVACUATE, Evacuation, TERRAFORM};
 use stead_incus::types::{Config, Devices, Instance as EngineInstance, Member as EngineMember};
+use stead_instance::unit::names::is_auxiliary;
 use stead_placement::snapshot::{
     Amounts, Constraint, Instance, InstanceId, InstanceKind, MAX_AMOUNT, Member, MemberName, MemberState,
     Migration, PoolName, Schedulable, Snapshot, Workload,
@@ -29,12 +31,13 @@ pub fn snapshot(facts: &Facts) -> Snapshot {
 
 /// Builds a snapshot that includes measured sizes and recorded rejections.
 pub fn snapshot_with(facts: &Facts, sizes: &Sizes, rejections: &Rejections) -> Snapshot {
-    let members: Vec<Member> = facts.members.iter().map(|m| member(m, facts)).collect();
+    let members: Vec<Member> =
+        facts.members.iter().map(|m| member(m, &facts.resources, facts.virtual_machines)).collect();
     let memory: HashMap<&str, u64> = members.iter().map(|m| (m.name.0.as_str(), m.memory_mib)).collect();
     let mut instances: Vec<Instance> = facts
         .instances
         .iter()
-        .filter(|i| belongs_to(i).is_none())
+        .filter(|i| belongs_to(i).is_none() && !is_auxiliary(&i.name))
         .map(|i| instance(i, facts, memory.get(i.location.as_str()).copied().unwrap_or(0)))
         .collect();
     for i in &mut instances {
@@ -51,22 +54,17 @@ pub fn snapshot_with(facts: &Facts, sizes: &Sizes, rejections: &Rejections) -> S
     Snapshot { members, instances }
 }
 
-fn member(m: &MemberFacts, facts: &Facts) -> Member {
+fn member(m: &MemberFacts, resources: &ClusterResources, virtual_machines: bool) -> Member {
     let name = &m.member.server_name;
     let on_member = |locations: &[String]| locations.is_empty() || locations.contains(name);
-    let pools = facts.resources.pools.iter().filter(|p| on_member(&p.locations)).map(|pool| {
+    let pools = resources.pools.iter().filter(|p| on_member(&p.locations)).map(|pool| {
         let space = m.state.as_ref().and_then(|s| s.storage_pools.get(&pool.name));
-        let size = space
-            .map(|s| s.space.total >> 20)
-            .filter(|total| *total > 0 && !facts.resources.is_shared(&pool.name));
+        let size =
+            space.map(|s| s.space.total >> 20).filter(|total| *total > 0 && !resources.is_shared(&pool.name));
         (PoolName(pool.name.clone()), size)
     });
-    let networks = facts
-        .resources
-        .networks
-        .iter()
-        .filter(|n| n.managed && on_member(&n.locations))
-        .map(|n| n.name.clone());
+    let networks =
+        resources.networks.iter().filter(|n| n.managed && on_member(&n.locations)).map(|n| n.name.clone());
     // `architectureSupportedPersonalities` in the engines' shared/osarch.
     let personalities: &[&str] = match m.member.architecture.as_str() {
         "x86_64" => &["i686"],
@@ -98,12 +96,18 @@ fn member(m: &MemberFacts, facts: &Facts) -> Member {
         cluster_groups: m.member.groups.iter().cloned().collect(),
         domain: domain(&m.member),
         roles: m.member.roles.iter().cloned().collect(),
-        virtual_machines: facts.virtual_machines,
+        virtual_machines,
         memory_mib: m.resources.as_ref().map_or(0, |r| r.memory.total >> 20),
         cpu_milli: m.resources.as_ref().map_or(0, |r| r.cpu.total.saturating_mul(1000)),
         pools_mib: pools.collect(),
         networks: networks.collect(),
     }
+}
+
+/// Describes a member by its entry in the list of members, without its resources.
+pub(crate) fn listed_member(listed: &EngineMember) -> Member {
+    let known = MemberFacts { member: listed.clone(), resources: None, state: None };
+    member(&known, &ClusterResources::default(), false)
 }
 
 /// Returns a member's failure domain. Stead's setting takes precedence over the engine's setting. In the engine's
@@ -114,7 +118,8 @@ fn domain(member: &EngineMember) -> Option<String> {
     configured.or(engine).cloned()
 }
 
-fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
+/// `member_mib` is the memory to which a limit in percent refers.
+pub(crate) fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
     let running = power::is_running(i);
     let kind = match i.kind.as_str() {
         "virtual-machine" => InstanceKind::VirtualMachine,
@@ -125,6 +130,11 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
     let Size { mib: size_mib, at_least_mib } = size(i, facts);
     let mut workload =
         workload(id_of(i), kind, &i.architecture, &i.expanded_config, &i.expanded_devices, member_mib);
+    for (pool, name) in facts.resources.own_volumes(i) {
+        let sum = workload.disk_mib.entry(pool.into()).or_default();
+        *sum =
+            sum.saturating_add(facts.resources.volume_size(i, pool, name).unwrap_or(0) >> 20).min(MAX_AMOUNT);
+    }
     workload.barred = facts.kernels.constraints(&Requirements::parse(&i.expanded_config));
     workload.barred.extend(facts.resources.constraints(i, &facts.all_members()));
     // Ignore a cluster group that has been deleted. The engine leaves the group's name in the instance's configuration.
@@ -144,7 +154,7 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
         ephemeral: i.ephemeral,
         // An unknown value pins the instance but does not request a stop.
         evacuation: Evacuation::parse(i.setting(EVACUATE)).unwrap_or_default(),
-        pinned: facts.resources.rules.blocker(i).is_some(),
+        pinned: facts.resources.tie(i).is_some(),
         terraform: i.expanded_config.contains_key(TERRAFORM),
         migration: migration(i, kind, running, facts),
         size_mib,
@@ -153,9 +163,11 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
     }
 }
 
-/// Returns how much data a move copies. Only the root disk counts, and only if its pool is local to the member.
-/// Attached volumes are not copied.
+/// Returns how much data a move copies, if the instance's state shows it. The state omits the snapshots of custom volumes.
 fn size(i: &EngineInstance, facts: &Facts) -> Size {
+    if !facts.resources.own_volumes(i).is_empty() {
+        return Size::default();
+    }
     let usage = |n: i64| u64::try_from(n).ok().filter(|n| *n > 0).map(|n| n.div_ceil(1 << 20));
     let mut size = Size { mib: Some(0), at_least_mib: 0 };
     for (device, pool, _) in disks(&i.expanded_devices) {

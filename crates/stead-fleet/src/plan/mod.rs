@@ -2,6 +2,8 @@
 //!
 //! The planner and the checker themselves are in `stead-placement`.
 
+pub(crate) mod bridges;
+pub(crate) mod copies;
 pub mod goal;
 pub mod new_instances;
 pub(crate) mod unfit;
@@ -22,6 +24,7 @@ use crate::{
     shell::{NoShell, Shell},
     sysctl::Kernels,
 };
+use bridges::Neighbours;
 use std::collections::{BTreeSet, HashMap};
 use stead_core::{Failure, FailureKind};
 use stead_incus::{Client, Error};
@@ -30,7 +33,7 @@ use stead_placement::{
     Objective, Plan, Policy, Snapshot, check_for,
     plan::Violation,
     plan_for,
-    snapshot::{Constraint, InstanceId, Migration, SnapshotError},
+    snapshot::{Constraint, Instance, InstanceId, Migration, SnapshotError},
 };
 use unfit::UnfitMembers;
 use vetoes::Vetoes;
@@ -150,6 +153,11 @@ pub async fn for_cluster(
     let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), &facts);
     let (mut sizes, mut images) = (Sizes::new(), ImageSizes::new());
     let unprotected = unprotected(&facts, options.shell, scriptlet.as_ref());
+    let neighbours = match goal {
+        Goal::Return { .. } => Vec::new(),
+        _ => Neighbours::find(&facts, &snapshot_with(&facts, &sizes, &rejections), policy),
+    };
+    let is_drain = matches!(goal, Goal::Drain(_)) || !policy.drain.is_empty();
     let mut rounds = 0;
     let GoalPlan { snapshot, policy, mut plan } = loop {
         let mut snapshot = snapshot_with(&facts, &sizes, &rejections);
@@ -159,8 +167,25 @@ pub async fn for_cluster(
             vetoes.apply(&mut i.workload);
             unfit.apply(&mut i.workload, Some(&i.member));
         }
+        for (number, set) in neighbours.iter().enumerate() {
+            let leaves =
+                |i: &Instance| policy.drain.contains(&i.member) || *goal == Goal::Drain(i.member.clone());
+            let is_own = |i: &Instance| set.instances.contains(&i.workload.id);
+            if is_drain && snapshot.instances.iter().any(|i| is_own(i) && leaves(i)) {
+                set.bind(&mut snapshot, number);
+            } else {
+                snapshot.instances.iter_mut().for_each(|i| i.pinned |= is_own(i));
+            }
+        }
         check_drain_names(&snapshot, policy)?;
-        let planned = goal.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
+        let mut apart = snapshot.clone();
+        let has_replicas =
+            !matches!(goal, Goal::Return { .. }) && copies::keep_from_replicas(&facts, &mut apart, policy);
+        let mut planned = goal.plan(&apart, policy).map_err(PlanError::Inconsistent)?;
+        // An instance that must leave its member may join its replica, which the next replication then replaces.
+        if has_replicas && is_drain && !planned.plan.report.refusals.is_empty() {
+            planned = goal.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
+        }
         if Box::pin(unfit.check_moves(&planned.plan)).await
             || Box::pin(vetoes.check_moves(&facts, &planned.plan)).await
         {
@@ -183,6 +208,7 @@ pub async fn for_cluster(
         }
     };
     verify(&snapshot, &policy, goal.objective(), &plan)?;
+    plan.report.findings.extend(neighbours.iter().filter(|_| !is_drain).map(Neighbours::finding));
     explain_ties(&mut plan, &facts, &own, unprotected);
     let vms = facts.instances.iter().filter(|i| i.is_opennebula_vm() && crate::instance::power::may_run(i));
     let opennebula = vms.map(id_of).collect();
@@ -223,7 +249,7 @@ fn explain_ties(
     own: &BTreeSet<InstanceId>,
     mut ties: HashMap<InstanceId, String>,
 ) {
-    let blocker = |i| Some((id_of(i), facts.resources.rules.blocker(i)?.to_string()));
+    let blocker = |i| Some((id_of(i), facts.resources.tie(i)?));
     ties.extend(facts.instances.iter().filter_map(blocker));
     ties.extend(own.iter().map(|id| (id.clone(), own::REASON.to_owned())));
     for refusal in &mut plan.report.refusals {

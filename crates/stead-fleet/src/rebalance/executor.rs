@@ -17,7 +17,10 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_incus::Client;
-use stead_instance::mover::{Mover, RestartOutcome, Timeouts};
+use stead_instance::{
+    mover::{Mover, RestartOutcome, Timeouts},
+    service::Outages,
+};
 use stead_placement::{
     plan::{Move, Plan},
     snapshot::{Constraint, InstanceId, MemberName},
@@ -81,6 +84,12 @@ impl<'a, F: Fn(Event) + 'a> Executor<'a, F> {
     #[must_use]
     pub fn with_shell(mut self, shell: &'a dyn Shell) -> Self {
         self.mover.mover.shell = shell;
+        self
+    }
+
+    #[must_use]
+    pub fn with_outages(mut self, outages: Outages) -> Self {
+        self.mover.mover.outages = outages;
         self
     }
 

@@ -50,6 +50,8 @@ pub struct Limits {
     pub server_timeout: Duration,
     /// Time to wait for a moved instance to get an IPv4 address, if it had one before.
     pub address_timeout: Duration,
+    /// The instances that may be stopped although they are the last serving ones of their groups.
+    pub allowed_outages: Vec<String>,
 }
 
 impl Default for Limits {
@@ -60,6 +62,7 @@ impl Default for Limits {
             stop_timeout: Duration::from_secs(60),
             server_timeout: Duration::from_secs(300),
             address_timeout: Duration::from_secs(30),
+            allowed_outages: Vec::new(),
         }
     }
 }

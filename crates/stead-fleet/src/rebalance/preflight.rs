@@ -13,7 +13,6 @@ use crate::{
 use std::{collections::BTreeMap, fmt};
 use stead_incus::{
     Client, Error,
-    mobility::MoveBlocker,
     types::{Instance, Member},
 };
 use stead_instance::volume_path;
@@ -31,7 +30,7 @@ pub enum Obstacle {
     /// The instance cannot be moved to any member.
     Unmovable(&'static str),
     /// A device or setting ties the instance to its member.
-    Tied(MoveBlocker),
+    Tied(String),
     /// The target would reject the instance.
     Rejected(Constraint),
     NoPool(String),
@@ -83,7 +82,7 @@ pub async fn obstacles(
     let resources = ClusterResources::gather(client, &[to], &[instance]).await?;
     let unmovable = || instance.unmovable(power::may_run(instance)).map(Obstacle::Unmovable);
     let mut found: Vec<Obstacle> =
-        resources.rules.blocker(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
+        resources.tie(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
     let records = instance.root_pool().and_then(|pool| resources.volumes.get(pool));
     if records.is_some_and(|records| !records.has_records_of(&full)) {
         found.push(Obstacle::Unmovable(LACKS_RECORD));

@@ -23,8 +23,8 @@ use stead_core::{
     instance::IDENTITY,
 };
 use stead_incus::{Client, Error, Scope, requests::instances::Detail};
-use stead_instance::mover::saved_settings;
-use stead_placement::{Plan, Policy, plan::Move, snapshot::InstanceId};
+use stead_instance::{mover::saved_settings, service::Outages};
+use stead_placement::{Plan, Policy, plan::Move, policy::GroupMode, snapshot::InstanceId};
 use tokio::sync::watch;
 
 /// Interval for rereading the clock while waiting for a window. A single long sleep would be wrong if the clock were
@@ -56,6 +56,13 @@ pub struct Request<'a> {
     /// The directory that holds journals and cached member lists.
     pub journals: &'a Path,
     pub shell: &'a dyn Shell,
+}
+
+impl Request<'_> {
+    pub(crate) fn outages(&self) -> Outages {
+        let is_compact_by_default = self.policy.group.mode == GroupMode::Compact;
+        Outages { allowed: self.limits.allowed_outages.clone(), is_compact_by_default }
+    }
 }
 
 impl std::fmt::Debug for Request<'_> {
@@ -138,8 +145,9 @@ pub async fn rebalance(
     let server = client.server_info().await.map_err(|e| RebalanceError::Server(Box::new(e)))?;
     check_records(client).await?;
     let (journal, state) = Journal::open(request.journals, &server.environment.certificate_fingerprint)?;
-    let executor =
-        Executor::new(client, journal, &state, limits.clone(), clock, stop.clone(), &emit).with_shell(shell);
+    let executor = Executor::new(client, journal, &state, limits.clone(), clock, stop.clone(), &emit)
+        .with_shell(shell)
+        .with_outages(request.outages());
     let mut summary = Box::pin(executor.resume(state.unfinished)).await?;
     // Unfinished moves are reported as pending restarts instead.
     summary.moves.retain(|(_, outcome)| !matches!(outcome, Outcome::Unfinished(_)));

@@ -7,6 +7,7 @@ use stead_incus::{
     Client, Dialect,
     requests::instances::{NewInstance, StateAction},
 };
+use stead_instance::service::Outages;
 use stead_testkit::{
     fake::{Fake, Fault},
     kill::killed_after,
@@ -99,7 +100,7 @@ async fn interrupted_rebuild_resumes() {
     let has_begun = Cell::new(false);
     let run = async || {
         let plan = channels.plan_rebuild(&stable(), &[]).await?;
-        channels.rebuild(&plan, PACE, stop.clone(), &|_| has_begun.set(true)).await?;
+        channels.rebuild(&plan, PACE, &Outages::default(), stop.clone(), &|_| has_begun.set(true)).await?;
         Ok::<_, ChannelError>(plan)
     };
     let (mut kills, mut steps) = (0, 0);
@@ -132,7 +133,7 @@ async fn an_instance_that_gets_data_after_the_plan_is_not_rebuilt() {
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
     client.create_snapshot(PROJECT, "a", "mine", false).await.unwrap();
     let (_keep, stop) = watch::channel(false);
-    let error = channels.rebuild(&plan, PACE, stop, &drop).await.unwrap_err();
+    let error = channels.rebuild(&plan, PACE, &Outages::default(), stop, &drop).await.unwrap_err();
     assert!(matches!(error, ChannelError::NotRebuildable { .. }), "{error}");
     let a = client.instance(PROJECT, "a").await.unwrap().value;
     assert!(a.status == "Running" && a.config["volatile.base_image"] != new, "{a:?}");
@@ -147,7 +148,8 @@ async fn failed_start_rolls_back_and_keeps_the_copy() {
     let (_keep, stop) = watch::channel(false);
     fake.inject(Fault::Fail { operation: "Starting instance".into(), message: "no init".into() }, 1);
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-    let error = channels.rebuild(&plan, PACE, stop, &|_| {}).await.unwrap_err().to_string();
+    let error =
+        channels.rebuild(&plan, PACE, &Outages::default(), stop, &|_| {}).await.unwrap_err().to_string();
     assert!(error.starts_with("a failed to run on the new image: ") && error.contains("no init"), "{error}");
     assert!(error.ends_with("again; its original state is preserved in a-before"), "{error}");
     let a = client.instance(PROJECT, "a").await.unwrap().value;
@@ -170,7 +172,7 @@ async fn instance_runs_again_after_a_failed_copy_or_rebuild() {
         let (_keep, stop) = watch::channel(false);
         let run = async || {
             let plan = channels.plan_rebuild(&stable(), &[]).await?;
-            channels.rebuild(&plan, PACE, stop.clone(), &|_| {}).await
+            channels.rebuild(&plan, PACE, &Outages::default(), stop.clone(), &|_| {}).await
         };
         fake.inject(Fault::Fail { operation: operation.into(), message: "no space left".into() }, 1);
         let error = stead_os::chain(&run().await.unwrap_err());
@@ -194,7 +196,7 @@ async fn rebuild_needs_a_rollback_image_and_stays_with_its_channel() {
     fake.inject(Fault::Fail { operation: "Rebuilding instance".into(), message: "no space left".into() }, 1);
     fake.inject(Fault::Spare { operation: "Deleting instance".into() }, 1);
     fake.inject(Fault::Fail { operation: "Deleting instance".into(), message: "busy".into() }, 1);
-    let error = channels.rebuild(&plan, PACE, stop, &|_| {}).await.unwrap_err();
+    let error = channels.rebuild(&plan, PACE, &Outages::default(), stop, &|_| {}).await.unwrap_err();
     assert!(matches!(error, ChannelError::NotRestored { .. }), "{error}");
     assert_eq!(channels.plan_rebuild(&other, &[]).await.unwrap().instances, []);
 
@@ -226,13 +228,15 @@ async fn a_failed_rebuild_is_undone_after_a_kill_at_any_point() {
         let before = client.instance(PROJECT, "a").await.unwrap().value;
         fake.inject(Fault::Fail { operation: "Rebuilding instance".into(), message: "bad image".into() }, 9);
         let plan = channels.plan_rebuild(&stable(), &["a".into()]).await.unwrap();
-        let ended = killed_after(steps, channels.rebuild(&plan, PACE, stop.clone(), &|_| {})).await;
+        let ended =
+            killed_after(steps, channels.rebuild(&plan, PACE, &Outages::default(), stop.clone(), &|_| {}))
+                .await;
         was_missing |= client.instance(PROJECT, "a").await.is_err();
         channels.roll_back(&stable()).await.unwrap();
         // The server may finish the killed run's last request after the first plan was made.
         for _ in 0..2 {
             let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-            channels.rebuild(&plan, PACE, stop.clone(), &|_| {}).await.unwrap();
+            channels.rebuild(&plan, PACE, &Outages::default(), stop.clone(), &|_| {}).await.unwrap();
         }
         let after = client.instance(PROJECT, "a").await.unwrap().value;
         let settings = |i: &stead_incus::types::Instance| {

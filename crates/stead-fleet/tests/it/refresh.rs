@@ -100,7 +100,7 @@ fn copy_is_used_only_for_covered_instances() {
         |i| drop(i.expanded_config.insert("security.protection.delete".into(), "true".into())),
         |i| drop(i.expanded_devices.insert("eth0".into(), [("network".into(), "over".into())].into())),
         |i| {
-            let data = [("type", "disk"), ("pool", "fast"), ("source", "data")];
+            let data = [("type", "disk"), ("pool", "fast"), ("source", "data"), ("dependent", "true")];
             let data = data.map(|(k, v)| (k.to_owned(), v.to_owned()));
             i.expanded_devices.insert("data".into(), data.into());
         },

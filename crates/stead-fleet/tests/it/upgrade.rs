@@ -117,6 +117,7 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
         request,
         timeout,
         check_storage: true,
+        is_unattended: false,
         clock: &ZonedDateTime::now,
         emit: &|_| has_begun.set(true),
     };
@@ -213,6 +214,7 @@ impl<'a> Operator<'a> {
             request,
             timeout: Duration::ZERO,
             check_storage: true,
+            is_unattended: false,
             clock: &noon,
             emit: &emit,
         };
@@ -408,8 +410,15 @@ async fn a_command_that_upgrades_the_engine_stops_the_upgrade_before_the_reboot(
     let fake = cluster(1);
     let (ann, shell) = (Operator::new(&fake), UpgradingShell(AtomicBool::new(false)));
     let (world, request) = (&ann.hosts, Request { shell: &shell, ..ann.request() });
-    let context =
-        Context { world, request, timeout: Duration::ZERO, check_storage: true, clock: &noon, emit: &drop };
+    let context = Context {
+        world,
+        request,
+        timeout: Duration::ZERO,
+        check_storage: true,
+        is_unattended: false,
+        clock: &noon,
+        emit: &drop,
+    };
     let options = UpgradeOptions { run: Some("dnf upgrade".into()), ..reboot() };
     let error = Box::pin(upgrade(context, &options, false, ann.stop.subscribe())).await.unwrap_err();
     assert_eq!(error.to_string(), "the command upgraded the engine on node2 from 6.0.4 to 6.0.5");

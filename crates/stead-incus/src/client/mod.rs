@@ -5,6 +5,7 @@
 
 mod cluster;
 mod cluster_group;
+mod disks;
 mod files;
 mod identity;
 mod images;
@@ -16,6 +17,7 @@ mod storage;
 
 pub use images::fingerprint as image_fingerprint;
 
+pub use crate::transport::Download;
 pub use files::{FileKind, FileStat};
 pub use images::CopySource;
 pub use instances::MoveOutcome;

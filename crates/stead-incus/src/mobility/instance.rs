@@ -1,8 +1,11 @@
 //! Checks whether an instance's configuration and devices allow it to be moved.
 
-use super::{MoveBlocker, MoveRules, OPENNEBULA_REASON, TERRAFORM_REASON};
+use super::{MoveBlocker, MoveRules, OPENNEBULA_REASON, TERRAFORM_REASON, is_dependent, volume_of};
 use crate::types::{Config, Instance};
-use stead_core::instance::{CLUSTER_GROUP, EVACUATE, Evacuation, PIN, TERRAFORM, is_true, protects};
+use std::collections::BTreeSet;
+use stead_core::instance::{
+    CLUSTER_GROUP, EVACUATE, Evacuation, PIN, PORTABLE_DEVICES, TERRAFORM, is_true, protects,
+};
 
 /// The configuration key in which OpenNebula's drivers store the VM document.
 const OPENNEBULA_DOCUMENT: &str = "user.xml";
@@ -28,6 +31,19 @@ impl Instance {
         MoveRules::default()
             .device_blockers(self)
             .any(|blocker| !matches!(blocker, MoveBlocker::LocalVolume { .. }))
+    }
+
+    /// Returns whether the user has declared that every member has an equivalent of the device.
+    pub fn is_portable(&self, device: &str) -> bool {
+        self.setting(PORTABLE_DEVICES).unwrap_or("").split(',').any(|listed| listed.trim() == device)
+    }
+
+    /// Returns the pool and name of each attached custom volume that exists only on the instance's member. Portable devices
+    /// are left out, and so are the dependent volumes that the engine moves itself.
+    pub fn own_volumes(&self, is_shared: impl Fn(&str) -> bool) -> BTreeSet<(&str, &str)> {
+        let devices = self.expanded_devices.iter();
+        let own = devices.filter(|(name, device)| !self.is_portable(name) && !is_dependent(device));
+        own.filter_map(|(_, device)| volume_of(device)).filter(|(pool, _)| !is_shared(pool)).collect()
     }
 
     /// Returns the storage pool of the root disk.

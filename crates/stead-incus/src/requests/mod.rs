@@ -3,6 +3,7 @@
 
 pub mod certificates;
 pub mod cluster;
+pub mod disks;
 pub mod exec;
 pub mod files;
 pub mod images;

@@ -96,10 +96,10 @@ pub fn delete_volume(pool: &str, project: &str, kind: &str, name: &str, target: 
     Request::delete(volume_path(pool, kind, name)).query("project", project).query_if("target", target)
 }
 
-fn path(name: &str) -> String {
+pub(super) fn path(name: &str) -> String {
     format!("/1.0/storage-pools/{}", encode(name))
 }
-fn volume_path(pool: &str, kind: &str, name: &str) -> String {
+pub(super) fn volume_path(pool: &str, kind: &str, name: &str) -> String {
     format!("{}/volumes/{}/{}", path(pool), encode(kind), encode(name))
 }
 

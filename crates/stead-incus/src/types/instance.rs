@@ -250,7 +250,7 @@ pub struct Snapshot {
     #[serde(default)]
     pub created_at: String,
     /// When the snapshot expires. A date in year 1 means never.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "nullable")]
     pub expires_at: String,
     /// The size in bytes, or -1 or 0 if unknown.
     #[serde(default)]

@@ -7,6 +7,7 @@ use crate::{
     project_of,
     protection::{Access, Storage},
     temporary::belongs_to,
+    unit::names::is_auxiliary,
 };
 use stead_core::instance::{GROUP, PIN, protects};
 use stead_incus::{
@@ -77,7 +78,9 @@ pub(super) async fn ties(client: &Client, own: &[&Instance]) -> Result<Vec<Strin
         let full =
             client.instance_full(project_of(instance), name).await.map_err(failed("read an instance"))?;
         let pin = || protects(full.setting(PIN)).then(|| format!("it is pinned by {PIN}"));
-        let tie = rules.blocker(&full).map(|blocker| blocker.to_string()).or_else(pin);
+        let copy =
+            || is_auxiliary(name).then(|| "it is a copy of another instance; delete it first".to_owned());
+        let tie = rules.blocker(&full).map(|blocker| blocker.to_string()).or_else(pin).or_else(copy);
         reasons.extend(tie.map(|tie| format!("{name} cannot run on another member: {tie}")));
     }
     Ok(reasons)

@@ -1,11 +1,12 @@
 //! Finds what interrupted moves have left in the cluster, without a journal. They may be another operator's.
 
-use super::{Mover, PendingRestart, identity::stays_stopped, unproven::Unproven};
+use super::{Arrival, Mover, PendingRestart, identity::stays_stopped, unproven::Unproven};
 use crate::{
     id_of,
     operations::is_busy,
     power::{Power, is_running},
     temporary::{is_abandoned, moved_name, name_of_original},
+    unit::point,
 };
 use std::collections::BTreeMap;
 use stead_core::engine_names::InstanceId;
@@ -46,6 +47,12 @@ impl Mover<'_> {
             let restart = home.map(|home| self.interrupted(id, &home.location, Power::Running, None));
             let members = parts.iter().map(|part| part.location.clone()).collect();
             found.insert(id.clone(), Abandoned { members, restart });
+        }
+        for instance in all.iter().filter(|instance| point::is_paused(instance)) {
+            found.entry(id_of(instance)).or_default().members.push(instance.location.clone());
+        }
+        for (copy, arrival) in Arrival::list(self.client).await? {
+            found.entry(arrival.instance).or_default().members.extend([copy.member, arrival.from]);
         }
         for member in self.client.members().await? {
             for record in ShouldRun::of_member(&member) {
@@ -98,5 +105,9 @@ impl Mover<'_> {
             let _ = Box::pin(self.choose_between_lxd_copies(id)).await;
             let _ = Box::pin(self.confirm_volume(id, &unproven.source)).await;
         }
+        if let Ok(now) = self.client.instance(&id.project, &id.name).await {
+            let _ = point::resume(self.client, now.value).await;
+        }
+        let _ = Box::pin(self.settle_volumes(id)).await;
     }
 }

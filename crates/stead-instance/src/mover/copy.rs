@@ -12,7 +12,9 @@
 //! damaged it. [`super::undo`] recovers from each of these states.
 
 use super::{
-    Event, Move, MoveError, MoveState, Mover, RetryReason, ends, id,
+    Event, Move, MoveError, MoveState, Mover, RetryReason,
+    cargo::Cargo,
+    ends, id,
     identity::{identity, readable, with_hold},
     method::{MoveMethod, late_obstacle, move_method},
     undo::SNAPSHOT_TIMEOUT,
@@ -54,6 +56,7 @@ impl<'a> Mover<'a> {
         &self,
         planned: &Move,
         storage: &Storage,
+        cargo: &Cargo<'_>,
         state: &mut MoveState,
     ) -> Result<bool, RetryReason> {
         // LXD 5.0 sends the entire btrfs volume on every refresh, and a snapshot taken in between breaks the copy
@@ -83,7 +86,7 @@ impl<'a> Mover<'a> {
             self.copy_running(planned, &instance).await?;
             hold::at("copy-made").await;
             self.shut_down(planned, state).await?;
-            Box::pin(self.swap(planned, &instance, &arrival, false)).await
+            Box::pin(self.swap(planned, &instance, &arrival, Some(cargo), false)).await
         };
         match replaced.await {
             // A stopped instance would not fit on a full target either, and one that does not stop cannot move at all.
@@ -102,7 +105,7 @@ impl<'a> Mover<'a> {
     ) -> Result<(), RetryReason> {
         let instance = self.copyable(planned).await?;
         let arrival = self.prepare_target(planned, &instance).await?;
-        let swapped = Box::pin(self.swap(planned, &instance, &arrival, stays_stopped)).await;
+        let swapped = Box::pin(self.swap(planned, &instance, &arrival, None, stays_stopped)).await;
         if let Err(RetryReason::Failed(cause)) = &swapped {
             self.remove_copy(planned).await.map_err(|reason| reason.after(cause))?;
         }
@@ -264,12 +267,13 @@ impl<'a> Mover<'a> {
     }
 
     /// Makes or refreshes the copy of a stopped instance, then gives it the instance's name and identity. `before` is the
-    /// instance as it was before anything was copied.
+    /// instance as it was before anything was copied. `cargo` is delivered at the same time.
     async fn swap(
         &self,
         planned: &Move,
         before: &Instance,
         arrival: &Arrival<'_>,
+        cargo: Option<&Cargo<'_>>,
         stays_stopped: bool,
     ) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
@@ -279,7 +283,15 @@ impl<'a> Mover<'a> {
             self.rewrite(project, name, |now| Some(with_hold(&now.config, stays_stopped))).await?;
             self.copy(planned, &original, false).await
         };
-        self.run_request(&ends(planned), copied).await?;
+        let delivered = async {
+            match cargo {
+                Some(cargo) => Box::pin(self.deliver(planned, cargo)).await,
+                None => Ok(()),
+            }
+        };
+        let members = ends(planned);
+        let (copied, delivered) = tokio::join!(self.run_request(&members, copied), delivered);
+        copied.and(delivered)?;
         let changed = Instant::now();
         hold::at("copy-refreshed").await;
         let temporary = format!("{COPY_PREFIX}{name}");

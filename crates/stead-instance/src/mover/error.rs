@@ -30,6 +30,12 @@ pub(super) enum MoveError {
     /// The instance has changed during its copy, in a way that the copy would lose.
     #[error("{0}")]
     NotCopyable(String),
+    /// The instance's custom volumes cannot follow it.
+    #[error("{0}")]
+    Volumes(String),
+    /// The instance runs, but its check fails.
+    #[error("{0}")]
+    NotServing(String),
     #[error(transparent)]
     Unprotected(Unprotected),
     #[error("it has no safety copy: {0}")]

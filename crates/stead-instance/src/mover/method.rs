@@ -3,8 +3,11 @@
 //! A copy of a running container is limited to the pools, devices and settings listed here. The differential test in
 //! `crates/stead/tests/it/fleet/differential.rs` covers them. Extend that test before extending a list.
 
-use crate::temporary::BASE_SNAPSHOT;
-use stead_incus::types::{Config, Instance, Network, StoragePool};
+use crate::{temporary::BASE_SNAPSHOT, unit::point};
+use stead_incus::{
+    mobility::{is_dependent, volume_of},
+    types::{Config, Instance, Network, StoragePool},
+};
 
 /// Prefixes of the settings that the copy preserves.
 const SETTING_PREFIXES: [&str; 9] = [
@@ -63,7 +66,7 @@ pub fn move_method(instance: &Instance, pools: &[StoragePool], networks: &[Netwo
     } else if pool.driver != "btrfs" {
         // Incus 6.0 and 7.0 drop `allow_inconsistent` between members (instances_post.go, clusterCopyContainerInternal).
         "its storage driver would freeze it for the duration of the copy".into()
-    } else if instance.snapshots.iter().flatten().any(|s| s.name != BASE_SNAPSHOT || s.stateful) {
+    } else if instance.snapshots.iter().flatten().any(|s| !is_own(&s.name) || s.stateful) {
         // Incus 6.0 resends the snapshots that an earlier move transferred, and then fails.
         "it has snapshots, which prevent the engine from refreshing a copy".into()
     } else if instance.profiles.is_empty() {
@@ -75,6 +78,11 @@ pub fn move_method(instance: &Instance, pools: &[StoragePool], networks: &[Netwo
     } else {
         return MoveMethod::CopyAndRefresh;
     })
+}
+
+/// Returns whether a snapshot is one that a move makes or deletes before it copies anything.
+fn is_own(snapshot: &str) -> bool {
+    snapshot == BASE_SNAPSHOT || snapshot.starts_with(point::PREFIX)
 }
 
 /// Returns why a copy of `copied` must not replace that instance, which is now `instance`.
@@ -90,7 +98,7 @@ pub(super) fn late_obstacle(copied: &Instance, instance: &Instance) -> Option<St
     snapshots.chain(backups).next().map(|what| format!("its {what} was created during the move"))
 }
 
-/// Returns whether the device is a root disk without options or a NIC on an unmanaged bridge. NICs on managed networks
+/// Returns whether the device is a root disk without options, a custom volume, or a NIC on an unmanaged bridge. NICs on managed networks
 /// are excluded. A managed network stores DHCP reservations and DNS names by instance name, and would keep the MAC
 /// address that the copy was created with.
 fn is_covered_device(device: &Config, networks: &[Network]) -> bool {
@@ -98,6 +106,7 @@ fn is_covered_device(device: &Config, networks: &[Network]) -> bool {
     let has_only = |keys: &[&str]| device.keys().all(|key| keys.contains(&key.as_str()));
     match value("type") {
         "none" => true,
+        "disk" if volume_of(device).is_some() => !is_dependent(device),
         "disk" => value("path") == "/" && has_only(&["type", "path", "pool"]),
         "nic" => {
             value("nictype") == "bridged"

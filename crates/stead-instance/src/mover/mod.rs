@@ -4,12 +4,14 @@
 //! state with the caller and in the cluster, stop it if necessary, move it, restore its power state, and verify the
 //! result. Every step checks the current state first, so a move can always be repeated from the beginning.
 //!
-//! The data moves with the engine and a safety copy (`data`), or as a copy that replaces the original (`copy`). An
-//! instance that fails to start on its target is moved back and started on its source. If that fails too, the caller
+//! The custom volumes go first (`cargo`). The root disk moves with the engine and a safety copy (`data`), or as a copy that
+//! replaces the original (`copy`). An
+//! instance that fails to start or to pass its check on its target is moved back and started on its source. If that fails too, the caller
 //! gets a [`PendingRestart`].
 
 mod abandoned;
 mod busy;
+mod cargo;
 mod copy;
 mod data;
 mod error;
@@ -25,6 +27,7 @@ mod undo;
 mod unproven;
 
 pub use abandoned::Abandoned;
+pub use cargo::Arrival;
 pub use identity::saved_settings;
 pub use method::{MoveMethod, move_method};
 pub use restart::RestartOutcome;
@@ -34,6 +37,7 @@ use crate::{
     hold, power,
     power::Power,
     protection::Storage,
+    service::Outages,
     shell::{NoShell, Shell},
     temporary::LXD_MOVE_PREFIX,
     uuid_of,
@@ -52,6 +56,7 @@ pub struct Mover<'a> {
     pub client: &'a Client,
     pub shell: &'a dyn Shell,
     pub timeouts: Timeouts,
+    pub outages: Outages,
     /// Returns the current Unix time.
     pub now_s: Box<dyn Fn() -> u64 + 'a>,
     pub emit: Box<dyn Fn(Event) + 'a>,
@@ -73,6 +78,10 @@ pub(super) struct MoveState {
     shutting_down: bool,
     /// Whether a copy of the instance may exist, possibly already under the instance's name ([`copy`]).
     pub(super) copied: bool,
+    /// Whether the instance has custom volumes, of which copies may exist ([`cargo`]).
+    has_volumes: bool,
+    /// Whether the instance's check failed before the move, so that a failure afterwards says nothing about the target.
+    was_failing: bool,
     /// The final downtime, set once the instance is running again.
     downtime: Option<Duration>,
 }
@@ -97,6 +106,7 @@ impl<'a> Mover<'a> {
             client,
             shell: &NoShell,
             timeouts: Timeouts::default(),
+            outages: Outages::default(),
             now_s: Box::new(|| Timestamp::now().as_second().try_into().unwrap_or(0)),
             emit: Box::new(drop),
             member_update: tokio::sync::Mutex::default(),
@@ -144,6 +154,8 @@ impl<'a> Mover<'a> {
             uuid,
             shutting_down: false,
             copied: begun.is_some() || pending.is_some(),
+            has_volumes: false,
+            was_failing: false,
             downtime: None,
         };
         // Box this large future, because it would otherwise make every caller's future just as large.
@@ -159,6 +171,10 @@ impl<'a> Mover<'a> {
             // Best effort: the next run retries the cleanup.
             let _ = self.clean_up(&planned.instance).await;
         }
+        let outcome = match state.has_volumes && !matches!(outcome, Outcome::Unfinished(_)) {
+            true => Box::pin(self.settle_after(planned, outcome)).await,
+            false => outcome,
+        };
         let restart = match &outcome {
             Outcome::Unfinished(_) => None,
             Outcome::Failed(cause) if state.shutting_down => {
@@ -172,6 +188,25 @@ impl<'a> Mover<'a> {
             }
         };
         Ok(Ended { outcome, restart })
+    }
+
+    /// Deletes the volumes that a move has made redundant. A successful move is unfinished without that.
+    async fn settle_after(&self, planned: &Move, outcome: Outcome) -> Outcome {
+        let mut settled = self.settle_volumes(&planned.instance).await;
+        if let Err(RetryReason::Unavailable(cause)) = &settled
+            && matches!(outcome, Outcome::Moved { .. })
+            && self.wait_for_server(planned, cause.clone()).await.is_none()
+        {
+            settled = self.settle_volumes(&planned.instance).await;
+        }
+        match (settled, outcome) {
+            (Err(reason), Outcome::Moved { .. }) => Outcome::Unfinished(format!(
+                "it has moved, but its volumes are still on {} too: {}",
+                planned.from,
+                reason.into_message()
+            )),
+            (_, outcome) => outcome,
+        }
     }
 
     /// Retries a move until it completes or its retry budget is used up.

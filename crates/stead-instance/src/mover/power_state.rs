@@ -1,10 +1,13 @@
 //! Stops an instance for its move, and restores its power state.
 
 use super::{Event, Move, MoveError, MoveState, Mover, RetryReason, ends, id};
-use crate::{hold, power, power::Power, settled_status};
+use crate::{hold, power, power::Power, service, settled_status};
 use std::time::{Duration, Instant};
 use stead_core::engine_names::InstanceId;
-use stead_incus::{requests::instances::StateAction, types::InstanceState};
+use stead_incus::{
+    requests::instances::StateAction,
+    types::{Instance, InstanceState},
+};
 use stead_os::poll::Poller;
 
 /// Interval for polling an instance's address. It matches the precision of the reported downtime.
@@ -38,10 +41,20 @@ impl Mover<'_> {
         Ok(members.iter().any(|m| m.server_name == planned.from.0 && power::is_evacuated(m)))
     }
 
+    /// Fails if the instance is the last serving one of its group.
+    pub(super) async fn check_outage(&self, instance: &Instance) -> Result<(), RetryReason> {
+        let obstacle = Box::pin(self.outages.obstacle(self.client, instance)).await?;
+        obstacle.map_or(Ok(()), |refusal| Err(RetryReason::Obstructed(refusal)))
+    }
+
     /// Stops an instance for its move and starts the downtime measurement.
     pub(super) async fn shut_down(&self, planned: &Move, state: &mut MoveState) -> Result<(), RetryReason> {
         if state.down_since.is_none() {
             let (project, name) = id(planned);
+            let instance = self.client.instance(project, name).await?.value;
+            self.check_outage(&instance).await?;
+            state.was_failing =
+                instance.status != "Frozen" && service::probe(self.client, &instance).await.is_err();
             state.had_address = has_address(&self.client.instance_state(project, name).await?);
             state.down_since = Some(Instant::now());
         }

@@ -4,6 +4,16 @@ use super::{Event, Move, MoveError, Mover, Outcome, RETRY_INTERVAL, RetryReason,
 use stead_incus::{Error, types::Member};
 use stead_os::{chain, poll::Poller};
 
+pub(super) fn classify(error: Error) -> RetryReason {
+    match error {
+        // The engines return 500 for many requests that they will never accept.
+        Error::Api { code: 500, .. } if error.is_permanent() && !error.is_not_ready() => {
+            MoveError::Engine(Box::new(error)).into()
+        }
+        other => other.into(),
+    }
+}
+
 impl Mover<'_> {
     /// Runs a request and classifies its error. If the source or target daemon restarted during the request, a refusal
     /// counts as an outage. This is because a restarted daemon reports its lost operations with many different errors.
@@ -13,13 +23,6 @@ impl Mover<'_> {
         what: impl Future<Output = Result<T, Error>>,
     ) -> Result<(), RetryReason> {
         let before = self.daemon_pids(ends).await?;
-        let classify = |error: Error| match error {
-            // The engines return 500 for many requests that they will never accept.
-            Error::Api { code: 500, .. } if error.is_permanent() && !error.is_not_ready() => {
-                MoveError::Engine(Box::new(error)).into()
-            }
-            other => other.into(),
-        };
         match what.await.map_err(classify) {
             Err(RetryReason::Failed(cause)) if self.daemon_pids(ends).await? != before => {
                 Err(RetryReason::Unavailable(cause.to_string()))

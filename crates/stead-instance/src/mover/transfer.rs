@@ -8,7 +8,9 @@ use crate::{
     hold, power,
     power::Power,
     protection::{Access, Protection, Storage},
+    service,
     temporary::COPY_PREFIX,
+    unit::point,
 };
 use std::time::Instant;
 use stead_core::engine_names::InstanceId;
@@ -53,6 +55,8 @@ impl<'a> Mover<'a> {
             }
             (found, _) => found?.value,
         };
+        let now = point::resume(self.client, now).await?;
+        state.has_volumes = !now.own_volumes(|_| false).is_empty() || state.has_volumes;
         let is_another = uuid_of(&now).zip(state.uuid.as_ref()).is_some_and(|(is, was)| is != *was);
         let is_replaced =
             is_another && self.client.dialect() != Dialect::Lxd && !now.config.contains_key(IDENTITY);
@@ -100,12 +104,17 @@ impl<'a> Mover<'a> {
         state: &mut MoveState,
     ) -> Result<Outcome, RetryReason> {
         let to = planned.to.0.as_str();
-        let is_online = protection.allows_online_move() && power::may_run(instance);
+        if power::may_run(instance) && !(protection.allows_online_move() && instance.moves_live()) {
+            // This spares a copy. The check is repeated right before the stop.
+            self.check_outage(instance).await?;
+        }
+        let cargo = Box::pin(self.load(planned, storage, instance)).await?;
+        let is_online = protection.allows_online_move() && power::may_run(instance) && cargo.is_empty();
         let live = is_online && instance.moves_live();
         let refresh = is_online && Box::pin(self.uses_refresh(instance, storage)).await?;
         if power == Power::Running
             && !protection.allows_online_move()
-            && Box::pin(self.replace_running(planned, storage, state)).await?
+            && Box::pin(self.replace_running(planned, storage, &cargo, state)).await?
         {
             self.start_on_target(planned, power, state).await?;
             return Ok(state.moved());
@@ -116,6 +125,7 @@ impl<'a> Mover<'a> {
             }
             self.shut_down(planned, state).await?;
         }
+        Box::pin(self.deliver(planned, &cargo)).await?;
         if live && self.client.server_info().await?.suspends_to_migrate() {
             state.down_since.get_or_insert_with(Instant::now);
         }
@@ -210,7 +220,22 @@ impl<'a> Mover<'a> {
         }
         state.end_downtime();
         hold::at("move-started").await;
-        self.observe_running(&planned.instance, started).await
+        self.observe_running(&planned.instance, started).await?;
+        if power != Power::Running || state.was_failing {
+            return Ok(());
+        }
+        let (project, name) = id(planned);
+        let on_wait = |timeout: std::time::Duration| {
+            let text = format!("waiting up to {} s for the check of {}", timeout.as_secs(), planned.instance);
+            (self.emit)(Event::Waiting(text));
+        };
+        match service::wait(self.client, &self.client.instance(project, name).await?.value, on_wait).await {
+            // An outage of the target says nothing about the instance.
+            Err(reason) => {
+                self.daemon_pids(&ends(planned)).await.and(Err(MoveError::NotServing(reason).into()))
+            }
+            Ok(()) => Ok(()),
+        }
     }
 
     /// Restores the instance's power state on its target. Moves it back if it fails to start there.
@@ -225,6 +250,10 @@ impl<'a> Mover<'a> {
         let ran_before = state.copied && self.has_run(&planned.instance).await?;
         let (cause, has_run) = match self.restore_on_target(planned, power, state).await {
             Err(RetryReason::Failed(MoveError::StoppedAtOnce)) => (MoveError::StoppedAtOnce, true),
+            Err(RetryReason::Failed(cause @ MoveError::NotServing(_))) => {
+                self.stop(planned).await.map_err(|reason| reason.after(&cause))?;
+                (cause, true)
+            }
             Err(RetryReason::Failed(cause)) => (cause, ran_before),
             Ok(()) if state.copied && !self.commit(&planned.instance).await? => {
                 (MoveError::StoppedAtOnce, true)
@@ -320,6 +349,8 @@ impl<'a> Mover<'a> {
             let now = self.client.instance(&instance.project, &instance.name).await?.value;
             let storage = Storage::fetch(self.client, &instance.project).await?;
             let protection = storage.protection(&now, self.access(&back)).map_err(MoveError::Unprotected)?;
+            let cargo = Box::pin(self.load(&back, &storage, &now)).await?;
+            Box::pin(self.deliver(&back, &cargo)).await?;
             self.move_data(&back, protection, MoveRequest::to(ends[1]), true).await?.purge().await;
             self.commit(instance).await.map(drop)
         };

@@ -6,7 +6,7 @@ use super::{
     leftover::{has_record, own_records},
     path::{has_directories, pool_dir},
 };
-use crate::{id_from_host_name, id_of, project_or_default};
+use crate::{id_from_host_name, id_of, project_or_default, unit::names};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 use stead_core::engine_names::{InstanceId, MemberName};
@@ -96,6 +96,7 @@ impl Volumes<'_> {
         let searches: Vec<_> = survey.searched().map(|member| self.damage_on(member, survey)).collect();
         let on_disks: Vec<Vec<Damaged>> = stream::iter(searches).buffered(CONCURRENCY).try_collect().await?;
         found.extend(on_disks.into_iter().flatten());
+        found.retain(|damaged| !names::has_role(&damaged.subject.name, names::Role::Diverged));
         found.retain(|damaged| {
             let has_leftover = survey.leftovers.iter().any(|leftover| leftover.instance == damaged.subject);
             let is_explained = has_leftover || survey.missing.contains_key(&damaged.subject);

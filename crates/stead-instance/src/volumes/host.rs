@@ -53,7 +53,7 @@ while [ $# -gt 0 ]; do
 done"#;
 /// Deletes the directory `$1` in a pool with the driver `$2`. A read-only subvolume protects those inside it, and `rm`
 /// would follow a bind mount of the same filesystem.
-const PURGE: &str = r#"[ -e "$1" ] || exit 0
+pub(super) const PURGE: &str = r#"[ -e "$1" ] || exit 0
 if grep -F -e " $1 " -e " $1/" /proc/mounts >&2; then exit 1; fi
 if [ "$2" = btrfs ]; then
   find "$1" -type d -inum 256 -exec btrfs property set -f -ts {} ro false ';' 2>/dev/null
@@ -170,7 +170,7 @@ impl<'a> Host<'a> {
     }
 
     /// Runs one SQL statement on the global database.
-    pub(super) async fn sql(&self, statement: &str) -> Result<(), VolumeError> {
+    pub(crate) async fn sql(&self, statement: &str) -> Result<(), VolumeError> {
         let action = "update the database";
         let output = self.output(action, &Command(sql_command(self.dialect, statement))).await?;
         self.stdout(action, output).map(drop)

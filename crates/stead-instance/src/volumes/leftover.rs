@@ -9,13 +9,17 @@ use crate::{
     id_from_host_name, id_of, project_or_default,
     shell::quote,
     temporary::LXD_MOVE_PREFIX,
+    unit::names,
 };
 use futures_util::{StreamExt, stream};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
-use stead_core::engine_names::{InstanceId, MemberName, PoolName};
+use stead_core::{
+    engine_names::{InstanceId, MemberName, PoolName},
+    instance::DIVERGED,
+};
 use stead_incus::{
     Dialect, Scope,
     requests::instances::Detail,
@@ -266,7 +270,9 @@ impl Volumes<'_> {
             let Some(listing) = Listing::parse(&dir, &output) else { continue };
             let is_missing = |instance: &Instance| {
                 let is_here = instance.location == member && instance.root_pool() == Some(&pool.name);
-                is_here && host.place_of(instance).is_some_and(|path| !listing.volumes.contains(&path))
+                is_here
+                    && !instance.config.contains_key(DIVERGED)
+                    && host.place_of(instance).is_some_and(|path| !listing.volumes.contains(&path))
             };
             let missing: Vec<InstanceId> = instances.values().filter(|i| is_missing(i)).map(id_of).collect();
             for path in listing.traces.iter().filter(|path| is_leftover(path, member, &listing, instances)) {
@@ -358,7 +364,17 @@ fn is_leftover(path: &VolumePath, member: &str, listing: &Listing, instances: &I
         return true;
     }
     let named = id_from_host_name(&path.name);
-    if listing.is_on_network || instances.get(&named).is_some_and(|owner| owner.location == member) {
+    // A failover has renamed this volume's instance, but not its files yet.
+    let is_diverged = instances.iter().any(|(id, instance)| {
+        instance.config.contains_key(DIVERGED)
+            && instance.location == member
+            && id.project == named.project
+            && names::parse(&id.name).is_some_and(|(_, of)| of == named.name)
+    });
+    if is_diverged
+        || listing.is_on_network
+        || instances.get(&named).is_some_and(|owner| owner.location == member)
+    {
         return false;
     }
     instances.contains_key(&path.instance()) || named.name.starts_with(LXD_MOVE_PREFIX)

@@ -11,10 +11,11 @@ use stead_incus::Dialect;
 const MAX_CHUNK_BYTES: usize = 60_000;
 const INODE_DIGITS: usize = 20;
 
-/// Starts each script that reads the volume `$2/$3` and its snapshots below `$1`.
-const EACH_VOLUME: &str = r#"set -e; cd "$1"; export LC_ALL=C
-if [ -d "$2-snapshots/$3" ]; then set -- "$2/$3" "$2-snapshots/$3"; else set -- "$2/$3"; fi
-list=$(mktemp); trap 'rm -f "$list"' EXIT"#;
+/// Selects the volume `$2/$3` and its snapshots below `$1`.
+const EACH_VOLUME: &str = r#"set -e; cd "$1"
+if [ -d "$2-snapshots/$3" ]; then set -- "$2/$3" "$2-snapshots/$3"; else set -- "$2/$3"; fi"#;
+const ONE_DIRECTORY: &str = r#"set -e; cd "$1"; set -- ."#;
+const PREAMBLE: &str = r#"export LC_ALL=C; list=$(mktemp); trap 'rm -f "$list"' EXIT"#;
 /// Prints the inode number and the path of each file that has several names there.
 const LIST_LINKS: &str = r#"find "$@" -type f -links +1 -printf '%20i%p\0' >"$list"
 sort -z -o "$list" "$list"; uniq -z -D -w 20 "$list" | base64 -w 0"#;
@@ -34,24 +35,41 @@ pub(super) async fn restore(
     if volume.kind != "containers" {
         return Ok(());
     }
-    let links = list(source, original, LIST_LINKS).await?;
+    let select = [EACH_VOLUME, &original.base(), &original.kind, &original.name];
+    restore_selected((source, &select), (target, &volume.pool_dir)).await
+}
+
+/// Like [`restore`], for two directories.
+pub(super) async fn restore_directory(
+    (source, original): (&Host<'_>, &str),
+    copy: (&Host<'_>, &str),
+) -> Result<(), VolumeError> {
+    restore_selected((source, &[ONE_DIRECTORY, original]), copy).await
+}
+
+/// `select` is a script that chooses the directories to read, followed by its arguments.
+async fn restore_selected(
+    (source, select): (&Host<'_>, &[&str]),
+    (target, directory): (&Host<'_>, &str),
+) -> Result<(), VolumeError> {
+    let links = list(source, select, LIST_LINKS).await?;
     for chunk in chunks(link_pairs(&links)) {
-        target.script("restore hard links", LINK, &[&volume.pool_dir, &chunk]).await?;
+        target.script("restore hard links", LINK, &[directory, &chunk]).await?;
     }
     // LXD keeps them, and its snap does not need getfattr on the host.
     if source.dialect == Dialect::Incus {
-        let attributes = list(source, original, LIST_ATTRIBUTES).await?;
+        let attributes = list(source, select, LIST_ATTRIBUTES).await?;
         for chunk in chunks(attribute_records(&attributes)) {
-            target.script("restore ACLs", SET_ATTRIBUTES, &[&volume.pool_dir, &chunk]).await?;
+            target.script("restore ACLs", SET_ATTRIBUTES, &[directory, &chunk]).await?;
         }
     }
     Ok(())
 }
 
-async fn list(host: &Host<'_>, volume: &VolumePath, script: &str) -> Result<Vec<u8>, VolumeError> {
+async fn list(host: &Host<'_>, select: &[&str], script: &str) -> Result<Vec<u8>, VolumeError> {
     const ACTION: &str = "list hard links and ACLs";
-    let script = format!("{EACH_VOLUME}\n{script}");
-    let listed = host.script(ACTION, &script, &[&volume.base(), &volume.kind, &volume.name]).await?;
+    let script = format!("{}\n{PREAMBLE}\n{script}", select[0]);
+    let listed = host.script(ACTION, &script, &select[1..]).await?;
     STANDARD.decode(listed.trim()).map_err(|error| host.failed(ACTION, error.to_string()))
 }
 

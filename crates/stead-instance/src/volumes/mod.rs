@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `path` | names volumes, and the directories in which Stead keeps them |
 //! | `host` | runs one script for each change on a member's disk |
+//! | `disks` | does the same for the disks of a unit, which can also be in a ZFS pool |
 //! | `transfer` | keeps a safety copy on the source of a move until the target is synced |
 //! | `metadata` | restores the hard links and ACLs that a transfer between `dir` pools drops |
 //! | `leftover` | finds the volumes that no instance uses |
@@ -15,6 +16,7 @@
 //! | `removal`, `put_back` | deletes it, or makes it its instance's volume again |
 
 mod damage;
+mod disks;
 mod error;
 mod host;
 mod leftover;
@@ -27,17 +29,21 @@ mod snapshot_records;
 mod transfer;
 
 pub use damage::{Damage, Damaged};
+pub use disks::Boot;
 pub use error::VolumeError;
 pub use host::Command;
 pub use host::Host;
 pub use leftover::{Leftover, Survey, choices};
-pub(crate) use path::has_directories;
+pub use path::has_directories;
 pub use path::{VolumePath, find_kept};
 pub(crate) use transfer::Transfer;
 
 use crate::{deletion::Evidence, shell::Shell, temporary::BASE_SNAPSHOT};
 use stead_core::engine_names::{InstanceId, MemberName};
 use stead_incus::{Client, types::Instance};
+
+/// The drivers whose custom volumes Stead can sync and rename on a member.
+pub const UNIT_DRIVERS: [&str; 3] = ["btrfs", "dir", "zfs"];
 
 /// Access to the volumes of one cluster.
 #[derive(Clone, Copy)]

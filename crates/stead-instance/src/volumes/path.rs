@@ -119,7 +119,7 @@ pub fn find_kept(engine_dir: &str) -> Vec<String> {
 }
 
 /// Returns whether a storage driver stores volumes as directories.
-pub(crate) fn has_directories(driver: &str) -> bool {
+pub fn has_directories(driver: &str) -> bool {
     matches!(driver, "btrfs" | "dir")
 }
 

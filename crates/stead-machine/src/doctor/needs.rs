@@ -86,6 +86,7 @@ impl Needs {
             ("curl", "curl", required(self.go).or(optional(build)), "recipes cannot download programs or Go"),
             ("unzip", "unzip", required(self.go), "a downloaded Go toolchain cannot be unpacked"),
             ("mkfs.ext4", "e2fsprogs", required(self.boot_media), "disk images cannot be built"),
+            ("restic", "restic", None, "`stead fleet` cannot back up or restore instances"),
             ("xorriso", "xorriso", optional(self.boot_media), "ISO images cannot be built"),
         ];
         let own = table.into_iter().map(|(name, package, verdict, impact)| {

@@ -15,4 +15,5 @@ pub mod snapshots;
 pub mod thousand;
 pub mod together;
 pub mod turn_around;
+pub mod units;
 pub mod warm_up;

@@ -23,6 +23,7 @@ use stead_incus::{
     requests::instances::{InstanceSource, StateAction},
     types::{Image, Instance},
 };
+use stead_instance::service::{self, Outages};
 use stead_os::{chain, poll::Poller};
 use stead_placement::snapshot::InstanceId;
 use tokio::sync::watch;
@@ -265,6 +266,7 @@ impl Channels<'_> {
         &self,
         plan: &Plan,
         timing: Timing,
+        outages: &Outages,
         stop: watch::Receiver<bool>,
         emit: &dyn Fn(Event),
     ) -> Result<Vec<InstanceId>, ChannelError> {
@@ -273,7 +275,8 @@ impl Channels<'_> {
                 return Ok(plan.instances[n..].to_vec());
             }
             emit(Event::Started(instance.clone()));
-            let rebuild = InstanceRebuild { client: self.client, id: instance, timing, on_event: emit };
+            let rebuild =
+                InstanceRebuild { client: self.client, id: instance, timing, outages, on_event: emit };
             rebuild.rebuild(plan).await?;
             emit(Event::Done(instance.clone()));
         }
@@ -288,6 +291,8 @@ enum StartError {
     Stopped,
     #[error("it has no address after {} s", START_TIMEOUT.as_secs())]
     NoAddress,
+    #[error("{0}")]
+    NotServing(String),
     #[error(transparent)]
     Engine(#[from] Error),
     #[error(transparent)]
@@ -298,6 +303,7 @@ struct InstanceRebuild<'a> {
     client: &'a Client,
     id: &'a InstanceId,
     timing: Timing,
+    outages: &'a Outages,
     on_event: &'a dyn Fn(Event),
 }
 
@@ -394,6 +400,11 @@ impl InstanceRebuild<'_> {
     /// little longer before it fails. That allows [`InstanceRebuild::undo`] to start the instance again.
     async fn stop(&self, now: &Instance) -> Result<(), ChannelError> {
         let InstanceId { project, name } = self.id;
+        if let Some(reason) =
+            self.outages.obstacle(self.client, now).await.map_err(request_failed("check its group"))?
+        {
+            return Err(ChannelError::NotRebuildable { instance: self.id.clone(), reason });
+        }
         let set = |action| self.client.set_instance_state(project, name, action, self.timing.stop_timeout);
         if now.status == "Frozen" {
             set(StateAction::Unfreeze).await.map_err(request_failed("unfreeze the instance"))?;
@@ -496,7 +507,9 @@ impl InstanceRebuild<'_> {
             }
             let is_ready = has_address || !record.had_address;
             if is_ready && poller.elapsed() >= self.timing.settle {
-                return Ok(());
+                return service::wait(self.client, &self.fetch().await?, drop)
+                    .await
+                    .map_err(StartError::NotServing);
             }
             if (!is_ready && poller.elapsed() >= START_TIMEOUT) || !poller.wait().await {
                 return Err(StartError::NoAddress);

@@ -28,8 +28,8 @@ pub struct Report {
 
 /// Plans a restore without changing anything.
 pub async fn plan(context: Context<'_>, backup: &Backup) -> Result<Plan, RestoreError> {
-    let members = Members::detect(context.shell, backup).await?;
     let progress = Progress::read(&context.progress_file())?;
+    let members = Members::detect(context.shell, backup, &progress.removed).await?;
     Ok(preview(context, backup, &members, &progress).await?.plan)
 }
 
@@ -37,9 +37,10 @@ pub async fn plan(context: Context<'_>, backup: &Backup) -> Result<Plan, Restore
 /// After a later failure or a kill, running the restore again completes it.
 pub async fn restore(context: Context<'_>, backup: &Backup) -> Result<Report, RestoreError> {
     let _lock = lock::lock_locally(context.directory, context.cluster)?;
-    let members = Members::detect(context.shell, backup).await?;
     let file = context.progress_file();
     let mut progress = Progress::read(&file)?;
+    let members = Members::detect(context.shell, backup, &progress.removed).await?;
+    progress.removed.clone_from(&members.removed);
     let before = preview(context, backup, &members, &progress).await?;
     check(&before.plan)?;
     let marker = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ").to_string();
@@ -94,6 +95,7 @@ pub async fn restore(context: Context<'_>, backup: &Backup) -> Result<Report, Re
     if let Err((member, reason)) = try_join_all(waits).await {
         return Err(RestoreError::Unavailable { member, reason, previous });
     }
+    members.remove_again().await?;
     hold::at("database-available").await;
 
     // A member may have lost power since the plan was made.

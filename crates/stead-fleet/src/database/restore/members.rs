@@ -8,12 +8,16 @@
 use super::{Backup, RestoreError};
 use crate::{
     daemon::{Daemon, detect_all},
-    database::hosts::Host,
+    database::hosts::{Host, known_members},
     shell::{Shell, ShellError, to_argv},
 };
 use futures_util::future::{join_all, try_join_all};
 use sha2::{Digest, Sha256};
-use std::{collections::BTreeMap, fs::File, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    path::Path,
+};
 use stead_os::PathContext;
 use stead_placement::snapshot::MemberName;
 
@@ -59,19 +63,52 @@ sync -f database"#;
 pub(super) struct Members<'a> {
     shell: &'a dyn Shell,
     pub daemons: BTreeMap<MemberName, Daemon>,
+    /// The members that no other member lists any more. They have no daemon here.
+    pub removed: BTreeSet<MemberName>,
 }
 
 /// The evidence that no member's daemon runs or can start.
 pub(super) struct Fenced<'a>(&'a Members<'a>);
 
 impl<'a> Members<'a> {
-    pub async fn detect(shell: &'a dyn Shell, backup: &Backup) -> Result<Self, RestoreError> {
-        let mut daemons = BTreeMap::new();
-        for (member, daemon) in detect_all(shell, &backup.members()).await {
-            let daemon = daemon.map_err(|reason| RestoreError::Member { member: member.clone(), reason })?;
-            daemons.insert(member, daemon);
+    /// `removed` are the members that an interrupted restore has found to be removed.
+    pub async fn detect(
+        shell: &'a dyn Shell,
+        backup: &Backup,
+        removed: &BTreeSet<MemberName>,
+    ) -> Result<Self, RestoreError> {
+        let found =
+            detect_all(shell, backup.members().iter().filter(|member| !removed.contains(member))).await;
+        let reached = found.iter().filter(|(_, daemon)| daemon.is_ok());
+        let lists = join_all(
+            reached.map(async |(member, _)| Some((member.clone(), known_members(shell, &member.0).await?))),
+        );
+        let lists = Vec::from_iter(lists.await.into_iter().flatten());
+        let mut members = Self { shell, daemons: BTreeMap::new(), removed: removed.clone() };
+        for (member, daemon) in found {
+            let others =
+                Vec::from_iter(lists.iter().filter(|(other, _)| *other != member).flat_map(|(_, list)| list));
+            // A member that has only just joined is listed without its name.
+            if !others.is_empty()
+                && others.iter().all(|known| !known.name.is_empty() && known.name != member.0)
+            {
+                members.removed.insert(member);
+            } else {
+                let daemon =
+                    daemon.map_err(|reason| RestoreError::Member { member: member.clone(), reason })?;
+                members.daemons.insert(member, daemon);
+            }
         }
-        Ok(Self { shell, daemons })
+        Ok(members)
+    }
+
+    /// Removes the members again that the restored database has brought back.
+    pub async fn remove_again(&self) -> Result<(), RestoreError> {
+        let Some((member, daemon)) = self.daemons.first_key_value() else { return Ok(()) };
+        for removed in &self.removed {
+            self.run(member, "remove a former member again", &daemon.force_remove(removed)).await?;
+        }
+        Ok(())
     }
 
     pub async fn inspect(&self) -> Result<BTreeMap<MemberName, Host>, RestoreError> {

@@ -13,6 +13,7 @@ mod observe;
 mod plan;
 mod progress;
 mod records;
+mod successors;
 mod trust;
 
 pub use apply::{Report, plan, restore};
@@ -151,7 +152,7 @@ impl Failure for RestoreError {
         match self {
             Self::Member { reason, .. } if reason.is_wrong_host() => Some(WRONG_HOST_HINT.into()),
             Self::Member { member, .. } => Some(format!(
-                "the host of every member in the backup must be reachable; if {member} has been removed, use a newer backup"
+                "the host of every member must be reachable; if {member} is lost, remove it with `stead fleet remove` first"
             )),
             Self::Blocked(_) => {
                 Some("the database was not changed; fix these problems, or use a newer backup".into())

@@ -6,6 +6,7 @@ use super::{
     plan::{Observed, Plan},
     progress::{LaterMembers, Progress},
     records::{Tables, text},
+    successors,
 };
 use crate::{
     database::{
@@ -67,7 +68,7 @@ pub(super) async fn observe(
         let recorded = progress.running.get(member).into_iter().flatten();
         host.was_running = recorded.filter(|id| host.stored.contains(id)).cloned().collect();
     }
-    let names = backup.members();
+    let names = Vec::from_iter(members.daemons.keys().cloned());
     let options = BackupOptions { with_dump: false, optional: &names };
     let saved = back_up(context.shell, &names, context.backup_dir, options).await?;
     let mut previous = context.backup_dir.to_owned();
@@ -98,6 +99,14 @@ pub(super) async fn observe(
         later_members: probed.as_ref(),
         operator: context.operator,
     });
+    plan.obstacles.extend(successors::obstacle(backup, &hosts));
+    plan.warnings.extend(
+        members
+            .removed
+            .iter()
+            .map(|member| format!("{member} was removed after the backup, and stays removed")),
+    );
+    plan.statements.extend(successors::distrust(&backup.tables, &members.removed));
     plan.warnings.extend(saved.skipped.iter().map(|(_, reason)| chain(reason)));
     Ok(Observation { plan, hosts, previous, later_members })
 }

@@ -6,6 +6,7 @@
 
 use super::{
     records::{BUCKET_KEYS, BUCKETS, Changes, INSTANCES, MEMBERS, Record, Tables, VOLUMES, integer, text},
+    successors,
     trust::Trust,
 };
 use crate::database::hosts::Host;
@@ -19,10 +20,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
-use stead_core::instance::{IDENTITY, UNPROVEN};
+use stead_core::instance::{BACKED_UP, HOME, IDENTITY, PAUSED, REPLICA_OF, UNIT, UNPROVEN};
 use stead_core::text::one_line;
 use stead_incus::should_run;
 use stead_incus::types::Instance;
+use stead_instance::unit::names::is_auxiliary;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Values of `storage_volumes.type`. The remaining type is the cached image, which the engine creates on demand.
@@ -30,6 +32,8 @@ const ROOT_VOLUMES: [&str; 2] = ["0", "3"];
 const CUSTOM_VOLUME: &str = "2";
 /// Volatile keys that the engine derives from the settings, so they are restored together with the settings.
 const DERIVED_KEYS: [&str; 2] = ["volatile.idmap.next", "volatile.idmap.base"];
+/// Stead's records of an instance's replicas and backups, which are not settings.
+const STATE_KEYS: [&str; 4] = [BACKED_UP, HOME, PAUSED, UNIT];
 
 pub(super) struct Observed<'a> {
     pub backup: &'a Tables,
@@ -195,7 +199,7 @@ impl Plan {
         old.extend(observed.backup.records(&BUCKETS));
         let mut changes = Changes::new(observed.backup);
         changes.replace(&old, &records);
-        plan.statements = changes.into_statements();
+        plan.statements.extend(changes.into_statements());
         let trust = Trust::plan(observed.backup, observed.current, observed.operator);
         plan.statements.extend(trust.statements);
         plan.warnings.extend(trust.warnings);
@@ -208,8 +212,18 @@ impl Planner<'_> {
     fn check_members(&mut self) {
         let backup = self.backup.tables;
         let current = self.current.tables;
+        let is_related = self.hosts.values().any(|host| backup.trusts(&host.server));
         for (member, host) in self.hosts {
-            if !backup.trusts(&host.server) {
+            let is_trusted = backup.trusts(&host.server);
+            if !is_trusted
+                && is_related
+                && let Some(statements) = successors::adopt(backup, current, member, &host.server)
+            {
+                self.plan.statements.extend(statements);
+                self.plan
+                    .warnings
+                    .push(format!("{member} was replaced after the backup, and keeps its new certificate"));
+            } else if !is_trusted {
                 self.plan.obstacles.push(format!(
                     "the backup does not trust the certificate of {member}, so it is from another cluster or from \
                      before {member} was replaced"
@@ -343,9 +357,11 @@ impl Planner<'_> {
             uuids.is_none_or(|(old, now)| old == now)
                 && (pools.is_empty() || pools == self.backup.root_pools(id))
         };
-        // A move turns autostart off, and records how to finish it. Neither may be undone or brought back.
-        let is_moving =
-            |record: &Record| [IDENTITY, UNPROVEN].iter().any(|key| record.setting(key).is_some());
+        // A move or a copy has autostart off, and records how to finish it. Neither may be undone or brought back.
+        let is_moving = |record: &Record| {
+            [IDENTITY, UNPROVEN, REPLICA_OF].iter().any(|key| record.setting(key).is_some())
+                || is_auxiliary(&id.name)
+        };
         let Some(old) = old.filter(is_same).filter(|old| !is_moving(old) && !is_moving(&now)) else {
             let is_missing = |name: &String| {
                 !self.backup.tables.rows("networks").iter().any(|row| text(row, "name") == *name)
@@ -411,8 +427,19 @@ impl Planner<'_> {
         let keys: BTreeSet<_> = now.iter().map(Record::key).collect();
         let moved: BTreeSet<_> =
             now.iter().filter(|volume| !old_keys.contains(&volume.key())).map(name).collect();
-        for volume in
-            self.backup.custom.iter().filter(|old| !keys.contains(&old.key()) && !moved.contains(&name(old)))
+        // Its files were on a host that has left, or Stead has deleted them.
+        let is_gone = |old: &Record| {
+            let host =
+                self.backup.tables.name(&old.values, "node_id").map(|member| self.hosts.get(&member.into()));
+            let has_left =
+                host.is_some_and(|host| host.is_none_or(|host| !self.backup.tables.trusts(&host.server)));
+            self.is_current_readable && (has_left || is_auxiliary(&old.text("name")))
+        };
+        for volume in self
+            .backup
+            .custom
+            .iter()
+            .filter(|old| !keys.contains(&old.key()) && !moved.contains(&name(old)) && !is_gone(old))
         {
             if self.is_current_readable {
                 self.plan.warnings.push(format!(
@@ -466,7 +493,9 @@ fn is_setting(part: &Record) -> bool {
         "instances_config" => {
             let key = part.text("key");
             DERIVED_KEYS.contains(&key.as_str())
-                || !(key.starts_with("volatile.") || key.starts_with("image."))
+                || !(key.starts_with("volatile.")
+                    || key.starts_with("image.")
+                    || STATE_KEYS.contains(&key.as_str()))
         }
         _ => false,
     }

@@ -29,6 +29,9 @@ pub(super) struct Progress {
     /// should run once a power cut or the LXD snap has stopped them.
     #[serde(default)]
     pub running: BTreeMap<MemberName, BTreeSet<InstanceId>>,
+    /// The members of the backup that have been removed since. The restored local databases list them again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed: BTreeSet<MemberName>,
 }
 
 impl Stored for Progress {

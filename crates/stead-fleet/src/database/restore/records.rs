@@ -150,6 +150,13 @@ pub static TRUST_STORES: [TrustStore; 2] = [
     },
 ];
 
+/// The tables with the settings that pools and networks have on one member, each with its column for the owner and the
+/// table of the owners.
+pub const MEMBER_SETTINGS: [(&str, &str, &str); 2] = [
+    ("storage_pools_config", "storage_pool_id", "storage_pools"),
+    ("networks_config", "network_id", "networks"),
+];
+
 /// The tables in which LXD 5.21 and later grant rights to groups.
 pub const GROUP_RIGHTS: [&str; 2] = ["auth_groups_permissions", "auth_groups_identity_provider_groups"];
 /// With this table, LXD 6.8 and later store a client in several rows.
@@ -363,7 +370,12 @@ fn table_names() -> BTreeSet<&'static str> {
     let trust =
         TRUST_STORES.iter().map(|store| store.table).chain(grants).chain(GROUP_RIGHTS).chain([SPLIT_CLIENTS]);
     let buckets = BUCKETS.children.iter().chain([&BUCKETS]).map(|kind| kind.table);
-    required.chain(trust).chain(buckets).chain(REFERENCES.map(|(_, table, _)| table)).collect()
+    required
+        .chain(trust)
+        .chain(buckets)
+        .chain(MEMBER_SETTINGS.map(|(table, ..)| table))
+        .chain(REFERENCES.map(|(_, table, _)| table))
+        .collect()
 }
 
 /// The changes to one copy of the database. Each statement ends in a `WHERE` clause, to which a condition can be added.

@@ -12,6 +12,7 @@ use crate::{
     volumes::{Damage, Damaged, Survey, VolumeError, Volumes, choices},
 };
 use stead_incus::Dialect;
+use stead_instance::unit::{names::is_auxiliary, point};
 use stead_os::chain;
 use stead_placement::snapshot::InstanceId;
 
@@ -48,12 +49,23 @@ impl Inspector<'_> {
             }
         }
         let damaged = self.attempt("damaged volumes", volumes.damage(&survey)).await.unwrap_or_default();
-        let damaged = damaged.into_iter().filter(|damaged| !is_temporary_name(&damaged.subject.name));
+        let damaged = damaged.into_iter().filter(|Damaged { subject, damage, .. }| match damage {
+            // The next replication deletes a damaged recovery point, and restores a replica's disks from its own.
+            Damage::SnapshotWithoutFiles(name) | Damage::SnapshotWithoutRecord { name, .. } => {
+                !name.starts_with(point::PREFIX) && !is_copy(&subject.name)
+            }
+            _ => !is_copy(&subject.name),
+        });
         let dialect = self.options.client.dialect();
         let mut found = problems(&survey);
         found.extend(damaged.map(|damaged| (damaged.subject.clone(), describe(damaged, dialect))));
         found
     }
+}
+
+/// Other checks report the temporary instances of a move, and the copies of a unit.
+fn is_copy(name: &str) -> bool {
+    is_temporary_name(name) || is_auxiliary(name)
 }
 
 fn describe(Damaged { member, subject, damage }: Damaged, dialect: Dialect) -> Problem {
@@ -116,8 +128,7 @@ fn describe(Damaged { member, subject, damage }: Damaged, dialect: Dialect) -> P
 
 fn problems(survey: &Survey) -> Vec<(InstanceId, Problem)> {
     let mut found = Vec::new();
-    // A temporary instance is reported as an interrupted move.
-    for (id, member) in survey.missing.iter().filter(|(id, _)| !is_temporary_name(&id.name)) {
+    for (id, member) in survey.missing.iter().filter(|(id, _)| !is_copy(&id.name)) {
         let text = format!("has no volume for its instance {id}");
         let next = "run `stead fleet repair`, which lists the leftovers that may have its data; if there are none, \
                     restore the instance from a backup";

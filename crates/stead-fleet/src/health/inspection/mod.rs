@@ -7,12 +7,14 @@ mod instances;
 mod leftovers;
 mod losses;
 mod networks;
+mod protection;
 mod quotas;
 mod raft_log;
 mod storage;
 mod warnings;
 
 pub use losses::MemberLoss;
+pub use protection::Recovery;
 
 use super::{ApiState, Health, MemberHealth, Problem};
 use crate::{
@@ -57,6 +59,9 @@ pub struct Inspection {
     pub database_disks: Vec<Disk>,
     /// What the loss of each member and failure domain would mean.
     pub losses: Vec<MemberLoss>,
+    /// The instances that have a replica or a backup.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub recovery_points: Vec<Recovery>,
     /// The checks that could not be made, each with the reason.
     pub not_checked: BTreeSet<String>,
     /// Whether every check was made.
@@ -163,6 +168,7 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health 
         of_engine,
         of_instances,
         of_volumes,
+        (recovery_points, of_protection),
         facts,
     ) = tokio::join!(
         Box::pin(inspector.storage()),
@@ -172,6 +178,7 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health 
         Box::pin(inspector.warnings()),
         Box::pin(inspector.instances()),
         Box::pin(inspector.leftovers()),
+        Box::pin(inspector.protection()),
         Box::pin(inspector.facts())
     );
     for Omission { check, reason, has_failed } in inspector.omissions.into_inner() {
@@ -181,12 +188,14 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health 
         }
     }
     health.add(storage::problems(&pools, &database_disks));
-    health.add([of_raft, of_networks, of_images, of_engine, of_instances, of_volumes].concat());
+    health
+        .add([of_raft, of_networks, of_images, of_engine, of_instances, of_volumes, of_protection].concat());
     health.quorum.may_lose = health.failure_tolerance();
     if let Some((facts, policy)) = facts.zip(options.policy) {
         health.add(quotas::problems(&facts.instances, &facts.resources));
         losses::add(&mut health, snapshot(&facts), policy);
     }
+    health.inspection.recovery_points = recovery_points;
     health.inspection.pools = pools;
     health.inspection.database_disks = database_disks;
     health.inspection.is_complete = health.inspection.not_checked.is_empty();

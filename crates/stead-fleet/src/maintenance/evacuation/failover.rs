@@ -1,13 +1,15 @@
 //! Starts the instances of a dead member on other members.
 //!
-//! Only instances on shared storage can move, because no data can be copied. Two hosts that write to one disk destroy
+//! No data can be copied, so an instance needs shared storage or a replica. Two hosts that write to one disk destroy
 //! its filesystem, and the status `Offline` does not prove that a member's instances have stopped. Nothing is therefore
 //! changed until the operator's fence command has succeeded and the host shows no sign of life.
 //!
 //! The instances are listed in the member's evacuation record, so an interrupted failover can be resumed, and `restore`
 //! moves them back when the member returns.
 
-use super::{EvacuationError, follow_renames, get_member, update_member};
+pub use super::promotions::Replacement;
+
+use super::{EvacuationError, follow_renames, get_member, promotions::Replicas, update_member};
 use crate::{
     hold,
     instance::{id_of, own, power, start_and_observe},
@@ -17,7 +19,7 @@ use crate::{
     observe,
     observe::{Facts, GatherOptions, offline, snapshot::snapshot},
     plan,
-    plan::{PlanError, unfit::UnfitMembers, vetoes::Vetoes},
+    plan::{PlanError, bridges::Neighbours, unfit::UnfitMembers, vetoes::Vetoes},
     query::{Connection, QueryError},
     rebalance::{
         Request,
@@ -43,6 +45,10 @@ use stead_incus::{
     requests::instances,
     should_run::ShouldRun,
     types::{Config, Devices, Instance},
+};
+use stead_instance::{
+    service,
+    unit::{UnitError, names::is_auxiliary, promotion},
 };
 use stead_os::chain;
 use stead_placement::{
@@ -70,13 +76,21 @@ pub struct Relocation {
     cluster_group: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Failover {
     pub member: MemberName,
     /// Includes the instances that an interrupted failover moved but did not start.
     pub relocations: Vec<Relocation>,
+    /// Includes the promotions that an interrupted failover has begun.
+    pub replacements: Vec<Replacement>,
     /// The instances that stay on the dead member, each with the reason.
     pub remaining: Vec<(InstanceId, String)>,
+}
+
+impl Failover {
+    pub fn is_empty(&self) -> bool {
+        self.relocations.is_empty() && self.replacements.is_empty()
+    }
 }
 
 /// Proof that [`power_off`] has succeeded.
@@ -94,13 +108,13 @@ impl Fenced {
 pub enum FailoverError {
     #[error("member {member} is not offline: its status is {status}")]
     NotOffline { member: MemberName, status: String },
-    #[error("the fence command for {member} failed, so no instance was moved")]
+    #[error("the fence command for {member} failed, so nothing was changed")]
     Fence {
         member: MemberName,
         #[source]
         source: ShellError,
     },
-    #[error("{member} is still up after the fence command, so no instance was moved: {}", signs.join("; "))]
+    #[error("{member} is still up after the fence command, so nothing was changed: {}", signs.join("; "))]
     StillRunning { member: MemberName, signs: Vec<String> },
     #[error(
         "a failover needs shell access to a working member, because the API hides an offline member's instances"
@@ -204,7 +218,7 @@ async fn plan_with(
     apply_power_records(&mut facts, request.client.dialect());
     present_as_evacuated(&mut facts, member);
     let plan = Box::pin(place(request, &facts, member)).await;
-    Ok(from_plan(&facts, member, &plan.map_err(EvacuationError::Plan)?))
+    Ok(from_plan(&facts, member, &plan.map_err(EvacuationError::Plan)?).map_err(EvacuationError::Unit)?)
 }
 
 /// Chooses new members for the instances of `member` that can move. No other instance moves.
@@ -224,6 +238,11 @@ async fn place(request: Request<'_>, facts: &Facts, member: &MemberName) -> Resu
             vetoes.apply(&mut i.workload);
             unfit.apply(&mut i.workload, Some(&i.member));
         }
+        for (number, set) in Neighbours::find(facts, &snapshot, &policy).iter().enumerate() {
+            // An instance that cannot leave the dead member must not hold back the others.
+            let instances = set.instances.intersection(&movable).cloned().collect();
+            Neighbours { instances, ..set.clone() }.bind(&mut snapshot, number);
+        }
         let plan = plan::for_snapshot(&snapshot, &policy, stead_placement::Objective::default())?;
         if !unfit.check_moves(&plan).await && !vetoes.check_moves(facts, &plan).await {
             return Ok(plan);
@@ -231,11 +250,24 @@ async fn place(request: Request<'_>, facts: &Facts, member: &MemberName) -> Resu
     }
 }
 
-fn from_plan(facts: &Facts, member: &MemberName, plan: &Plan) -> Failover {
+fn from_plan(facts: &Facts, member: &MemberName, plan: &Plan) -> Result<Failover, UnitError> {
     let is_here = |i: &&Instance| i.location == member.0;
-    let mut failover = Failover { member: member.clone(), relocations: Vec::new(), remaining: Vec::new() };
-    for i in facts.instances.iter().filter(is_here) {
+    let replicas = Replicas::new(facts, member)?;
+    let replacements = replicas.unfinished();
+    let mut failover =
+        Failover { member: member.clone(), relocations: Vec::new(), replacements, remaining: Vec::new() };
+    for i in facts.instances.iter().filter(|i| is_here(i) && !is_auxiliary(&i.name)) {
         let instance = id_of(i);
+        if failover.replacements.iter().any(|begun| begun.instance == instance) {
+            continue;
+        }
+        if let Some(replacement) = replicas.replace(i) {
+            match replacement {
+                Ok(replacement) => failover.replacements.push(replacement),
+                Err(reason) => failover.remaining.push((instance, reason)),
+            }
+            continue;
+        }
         if let Some(last) = plan.moves.iter().rfind(|m| m.instance == instance) {
             failover.relocations.push(Relocation {
                 instance,
@@ -262,7 +294,7 @@ fn from_plan(facts: &Facts, member: &MemberName, plan: &Plan) -> Failover {
             cluster_group: None,
         });
     }
-    failover
+    Ok(failover)
 }
 
 /// Returns why an instance cannot run on any other member.
@@ -275,7 +307,7 @@ fn obstacle(facts: &Facts, instance: &Instance) -> Option<String> {
     if instance.is_opennebula_vm() {
         Some(MoveBlocker::OpenNebula.to_string())
     } else if is_local(root) {
-        Some(format!("its root disk is in the local pool {root}"))
+        Some(format!("its root disk is in the local pool {root}, and it has no replica"))
     } else if let Some(pool) = dependent.find(|pool| is_local(pool)) {
         Some(format!("it has a dependent volume in the local pool {pool}"))
     } else if instance.was_running() && is_true(instance.setting("security.protection.start")) {
@@ -311,16 +343,16 @@ fn present_as_evacuated(facts: &mut Facts, member: &MemberName) {
 
 /// Moves and starts the instances of a fenced member.
 ///
-/// Calls `on_result` for each relocation, with the error if it failed. A failed relocation does not stop the others.
+/// Calls `on_result` with each instance and its new member, and with the error if it failed. A failure does not stop the others.
 pub async fn apply(
     request: Request<'_>,
     failover: &Failover,
     _fenced: Fenced,
     stop: watch::Receiver<bool>,
-    on_result: &mut dyn FnMut(&Relocation, Option<String>),
+    on_result: &mut dyn FnMut(&InstanceId, &MemberName, Option<String>),
 ) -> Result<(), FailoverError> {
     let (client, member) = (request.client, &failover.member);
-    if failover.relocations.is_empty() {
+    if failover.is_empty() {
         return Ok(());
     }
     check_offline(client, member).await?;
@@ -334,7 +366,9 @@ pub async fn apply(
     update_member(client, member, |now| record::with_stopped(now, |all| all.extend(ids(true)))).await?;
     let server = client.server_info().await.map_err(request_failed("get the server's information"));
     let cluster = &server.map_err(EvacuationError::Request)?.environment.certificate_fingerprint;
-    end_interrupted_moves(request, cluster, &ids(false)).map_err(EvacuationError::Journal)?;
+    let replaced = failover.replacements.iter().map(|replacement| replacement.instance.clone());
+    end_interrupted_moves(request, cluster, &ids(false).into_iter().chain(replaced).collect())
+        .map_err(EvacuationError::Journal)?;
     hold::at("failover-recorded").await;
     for relocation in failover.relocations.iter().take_while(|_| !*stop.borrow()) {
         let done = relocate(Volumes { client, shell: request.shell }, relocation).await;
@@ -345,9 +379,35 @@ pub async fn apply(
             let forget = |all: &mut BTreeSet<InstanceId>| all.retain(|id| *id != relocation.instance);
             update_member(client, member, |now| record::with_stopped(now, forget)).await?;
         }
-        on_result(relocation, done.err().map(|e| chain(&e)));
+        on_result(&relocation.instance, &relocation.to, done.err().map(|e| chain(&e)));
+    }
+    for Replacement { instance, to, replica, promotion, .. } in
+        failover.replacements.iter().take_while(|_| !*stop.borrow())
+    {
+        let volumes = Volumes { client, shell: request.shell };
+        let done = Box::pin(promotion::promote(volumes, replica.clone(), promotion.clone())).await;
+        if done.is_ok() {
+            let _ = client.forget_should_run(&instance.project, &instance.name).await;
+        }
+        on_result(instance, to, done.err().map(|e| chain(&e)));
     }
     Ok(Box::pin(follow_renames(client, member)).await?)
+}
+
+/// Waits for the checks of the instances that a failover has started. Returns those that fail, each with the reason.
+pub async fn failing_checks(
+    client: &Client,
+    started: &[InstanceId],
+    on_wait: &dyn Fn(String),
+) -> Vec<(InstanceId, String)> {
+    let check = async |id: &InstanceId| {
+        let instance = client.instance(&id.project, &id.name).await.ok()?.value;
+        let report = |timeout: Duration| {
+            on_wait(format!("waiting up to {} s for the check of {id}", timeout.as_secs()))
+        };
+        Some((id.clone(), service::wait(client, &instance, report).await.err()?))
+    };
+    futures_util::future::join_all(started.iter().map(check)).await.into_iter().flatten().collect()
 }
 
 /// Marks the interrupted moves of `instances` as failed, so that no later run resumes them. The cluster's records say
@@ -389,6 +449,16 @@ pub async fn power_off(
     facts: impl AsyncFnOnce() -> HostFacts,
 ) -> Result<Fenced, FailoverError> {
     check_offline(request.client, member).await?;
+    Box::pin(fence_host(request, member, fence, facts)).await
+}
+
+/// Like [`power_off`], for a member in any state. An evacuated member is never listed as offline.
+pub async fn fence_host(
+    request: Request<'_>,
+    member: &MemberName,
+    fence: &str,
+    facts: impl AsyncFnOnce() -> HostFacts,
+) -> Result<Fenced, FailoverError> {
     let name = member.0.as_str();
     let fenced = async {
         check_substitution(fence, name)?;

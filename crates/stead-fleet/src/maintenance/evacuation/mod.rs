@@ -5,16 +5,19 @@
 //! stored in the cluster ([`record`]). Every step is idempotent, so an interrupted command resumes when it is run
 //! again.
 
+mod failback;
 pub mod failover;
+mod promotions;
 mod remaining;
 mod restoration;
 mod stuck;
+pub(super) mod successor;
 
 pub use restoration::restore;
 
 use crate::{
     hold,
-    instance::{operations::is_busy, own},
+    instance::{id_of, operations::is_busy, own},
     maintenance::{record, record::EvacuationRecord},
     observe::GatherOptions,
     plan,
@@ -37,6 +40,7 @@ use stead_incus::{
     requests::cluster::MemberAction,
     types::{Member, MemberPut},
 };
+use stead_instance::{service::Serving, unit::UnitError};
 use stead_placement::{
     plan::{Finding, Move, Plan, Violation},
     snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},
@@ -115,6 +119,9 @@ pub struct Evacuation {
     pub moves: Vec<Move>,
     #[serde(rename = "staying")]
     pub remaining: Vec<RemainingInstance>,
+    /// The spread groups that have an instance on the member.
+    #[serde(skip)]
+    pub groups: Vec<Serving>,
 }
 
 impl Evacuation {
@@ -135,7 +142,7 @@ impl Evacuation {
             })
             .collect();
         remaining.sort_by(|a, b| a.instance.cmp(&b.instance));
-        Self { member: member.clone(), moves: plan.moves.clone(), remaining }
+        Self { member: member.clone(), moves: plan.moves.clone(), remaining, groups: Vec::new() }
     }
 
     /// Returns an evacuation without moves in which the given instances remain.
@@ -146,7 +153,7 @@ impl Evacuation {
             disposition: *disposition,
             reason: "it is pinned to its member".into(),
         });
-        Self { member: member.into(), moves: Vec::new(), remaining: remaining.collect() }
+        Self { member: member.into(), moves: Vec::new(), remaining: remaining.collect(), groups: Vec::new() }
     }
 
     /// Returns the running instances that the evacuation stops until the member is restored.
@@ -166,6 +173,19 @@ impl Evacuation {
             .filter(|planned| planned.downtime.interrupts())
             .map(|planned| planned.instance.clone())
             .collect()
+    }
+
+    /// Describes each group that the evacuation would leave without a serving instance. Moves restart one instance of a
+    /// group at a time, and the stops come afterwards.
+    pub fn outages(&self, stop_unmovable: bool) -> Vec<String> {
+        let (stops, restarts) = (self.stops(stop_unmovable), self.restarts());
+        let is_down = |group: &&Serving| {
+            group
+                .instances
+                .iter()
+                .all(|id| stops.contains(id) || group.instances.len() == 1 && restarts.contains(id))
+        };
+        self.groups.iter().filter(is_down).map(Serving::refusal).collect()
     }
 
     /// Returns the instances that block the evacuation. If `stop_unmovable` is set, only instances that must not be
@@ -208,6 +228,8 @@ pub enum EvacuationError {
         /// Whether `--stop` would unblock the evacuation.
         stop_helps: bool,
     },
+    #[error("cannot evacuate {member}: {}", outages.join("; "))]
+    Outage { member: MemberName, outages: Vec<String> },
     #[error("cannot {action} {member}: that would stop {instance}, and {}", own::REASON)]
     StopsOwnInstance { action: &'static str, member: MemberName, instance: InstanceId },
     #[error("cannot evacuate {member}: only OpenNebula may move or stop its VMs: {}", instances.join(", "))]
@@ -248,6 +270,8 @@ pub enum EvacuationError {
         source: crate::shell::ShellError,
     },
     #[error(transparent)]
+    Unit(#[from] UnitError),
+    #[error(transparent)]
     Plan(#[from] PlanError),
     #[error(transparent)]
     Rebalance(#[from] RebalanceError),
@@ -261,12 +285,14 @@ impl Failure for EvacuationError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::NoMember(_) => FailureKind::BadInput,
+            Self::Unit(source) => source.failure_kind(),
             Self::Plan(source) => source.failure_kind(),
             Self::Rebalance(source) => source.failure_kind(),
             Self::Journal(source) => source.failure_kind(),
             Self::Request(e) => e.source.failure_kind(),
             Self::Offline(_)
             | Self::Blocked { .. }
+            | Self::Outage { .. }
             | Self::StopsOwnInstance { .. }
             | Self::OpenNebula { .. }
             | Self::NoEvacuationMode { .. }
@@ -281,7 +307,7 @@ impl Failure for EvacuationError {
         match self {
             Self::Offline(member) => Some(format!(
                 "start or repair {member} first; `stead fleet health` shows what is wrong, and `stead fleet \
-                     failover {member}` starts instances with shared storage on other members"
+                     failover {member}` starts its instances from replicas or shared storage"
             )),
             Self::Blocked { stop_helps: true, .. } => Some(
                 "fix the causes above, or pass --stop to stop these instances until the member is restored"
@@ -311,11 +337,12 @@ impl Failure for EvacuationError {
                 "fix the cause and rerun the command, or run `stead fleet restore {member}` to start the instances \
                  that were stopped"
             )),
+            Self::Unit(source) => source.hint(),
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
             Self::Journal(source) => source.hint(),
             Self::Request(e) => e.source.hint(),
-            Self::NoMember(_) | Self::Record { .. } => None,
+            Self::NoMember(_) | Self::Record { .. } | Self::Outage { .. } => None,
         }
     }
 }
@@ -353,7 +380,13 @@ pub async fn plan_evacuation(
         let planned = plan::for_cluster(client, policy, &Goal::Drain(member.clone()), options).await?;
         // A plan moves nothing off a member that did not respond, so all its instances would count as unmovable.
         if listed.status != "Online" || !finds_offline(&planned.plan, member) {
-            return Ok(Evacuation::from_plan(member, &planned));
+            let mut evacuation = Evacuation::from_plan(member, &planned);
+            let moved = evacuation.restarts();
+            let outages = request.outages();
+            let groups = outages.groups(client, |i| i.location == member.0 || moved.contains(&id_of(i)));
+            evacuation.groups =
+                Box::pin(groups).await.map_err(request_failed("check the instances' services"))?;
+            return Ok(evacuation);
         }
         on_wait(format!("waiting for {member}, which is offline"));
         restoration::wait_until_online(client, member).await?;
@@ -498,6 +531,10 @@ async fn check_evacuation(
             obstacles: obstacles.iter().map(ToString::to_string).collect(),
         });
     }
+    let outages = evacuation.outages(stop_unmovable);
+    if !outages.is_empty() {
+        return Err(EvacuationError::Outage { member, outages });
+    }
     if get_member(client, &member).await?.status == "Evacuated" {
         return Ok(None);
     }
@@ -513,7 +550,7 @@ async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Res
     }
 }
 
-async fn get_member(client: &Client, member: &MemberName) -> Result<Member, EvacuationError> {
+pub(super) async fn get_member(client: &Client, member: &MemberName) -> Result<Member, EvacuationError> {
     match client.member(&member.0).await {
         Ok(member) => check_record(&member.value).map(|()| member.value),
         Err(e) if e.is_not_found() => Err(EvacuationError::NoMember(member.clone())),

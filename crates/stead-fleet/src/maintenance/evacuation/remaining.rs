@@ -24,7 +24,10 @@ use stead_incus::{
     },
     types::{Config, Devices, Instance},
 };
-use stead_instance::drain::{self, ORIGIN};
+use stead_instance::{
+    drain::{self, ORIGIN},
+    unit::names::is_auxiliary,
+};
 use stead_os::chain;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
@@ -47,7 +50,10 @@ impl Shutdown {
         };
         let (rules, has_mode) = observed.await.map_err(request_failed("list the pools and networks"))?;
         let mut remaining = instances(client).await?;
-        remaining.retain(|i| evacuation.remaining.iter().any(|s| s.instance == id_of(i)));
+        remaining.retain(|i| {
+            i.location == evacuation.member.0 && is_auxiliary(&i.name)
+                || evacuation.remaining.iter().any(|s| s.instance == id_of(i))
+        });
         let moved: Vec<String> = remaining
             .iter()
             .filter(|i| !rules.engine_keeps_in_place(i))

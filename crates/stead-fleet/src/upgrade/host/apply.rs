@@ -13,7 +13,7 @@ use super::{
     storage,
 };
 use crate::{
-    health::{ApiState, Level, Problem},
+    health::{ApiState, Kind, Level, Problem},
     maintenance::{
         evacuation,
         evacuation::{Evacuation, EvacuationError},
@@ -184,6 +184,8 @@ pub struct Context<'a> {
     pub timeout: Duration,
     /// Whether to wait for Ceph before each member.
     pub check_storage: bool,
+    /// Whether no operator watches, so that a stopped instance or a failing check must end the upgrade.
+    pub is_unattended: bool,
     pub clock: Clock<'a>,
     pub emit: &'a dyn Fn(Event),
 }
@@ -332,6 +334,12 @@ pub async fn upgrade(
 ) -> Result<Report, UpgradeError> {
     let file = progress_file(context).await?;
     let saved = file.read()?.filter(|_| !restart).map(|saved| resumable(saved, options)).transpose()?;
+    if let Some(turn) =
+        saved.iter().filter(|s| context.is_unattended && s.step > 0).find_map(|s| s.turns.first())
+    {
+        let obstacle = "an earlier upgrade stopped there; resume it without --unattended".to_owned();
+        return Err(UpgradeError::Unsafe { member: turn.member.clone(), obstacles: vec![obstacle] });
+    }
     let mut progress = match saved {
         Some(mut saved) => {
             if let Some(turn) = saved.turns.first() {
@@ -446,6 +454,10 @@ async fn check_before_turn(
         let request = Request { client: &client, ..context.request };
         let evacuation = plan_evacuation(request, member, context.clock).await?;
         let mut obstacles = blockers(&health, member, evacuation.as_ref(), options.stop_unmovable);
+        let is_down = |p: &&Problem| matches!(p.kind, Kind::ServiceDown | Kind::InstanceStopped);
+        obstacles.extend(
+            health.problems.iter().filter(|p| context.is_unattended && is_down(p)).map(Problem::sentence),
+        );
         if evacuation.is_none() {
             obstacles.push(format!("{member} is offline"));
         } else if context.request.shell.reaches(&member.0) {

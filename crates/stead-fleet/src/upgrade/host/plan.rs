@@ -252,6 +252,7 @@ pub fn blockers(
     obstacles.extend(quorum_risk(health, member));
     obstacles
         .extend(evacuation.into_iter().flat_map(|e| e.blockers(stop_unmovable)).map(ToString::to_string));
+    obstacles.extend(evacuation.into_iter().flat_map(|e| e.outages(stop_unmovable)));
     obstacles
 }
 

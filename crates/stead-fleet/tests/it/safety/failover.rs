@@ -93,7 +93,7 @@ async fn run_with(
     let plan = Box::pin(failover::plan(request, &"node3".into(), &drop)).await?;
     let (mut errors, (_keep, stop)) = (Vec::new(), watch::channel(false));
     let fenced = failover::power_off(request, &plan.member, fence, async || facts).await?;
-    Box::pin(failover::apply(request, &plan, fenced, stop, &mut |_, error| errors.extend(error))).await?;
+    Box::pin(failover::apply(request, &plan, fenced, stop, &mut |_, _, error| errors.extend(error))).await?;
     Ok((plan, errors))
 }
 

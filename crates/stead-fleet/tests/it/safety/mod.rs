@@ -184,7 +184,7 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
     let report = report.unwrap();
     assert_eq!(report.plan.moves, []);
     let messages: Vec<String> = report.plan.report.refusals.iter().map(ToString::to_string).collect();
-    assert!(messages[0].contains("disk extra uses volume data in local pool default"), "{messages:?}");
+    assert!(messages[0].contains("its local volume data cannot move"), "{messages:?}");
     assert!(messages[1].contains("node2, node3: has no interface br7"), "{messages:?}");
     assert!(
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),

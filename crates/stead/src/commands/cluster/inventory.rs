@@ -5,8 +5,8 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use serde_json::{Map, Value, json};
-use std::{collections::BTreeMap, path::Path};
+use serde_json::{Value, json};
+use std::path::Path;
 use stead_core::ClusterName;
 use stead_incus::Dialect;
 use stead_operations::{
@@ -14,7 +14,7 @@ use stead_operations::{
     status::{ClusterStatus, KubernetesRole},
 };
 use stead_provision::{
-    inventory::{group, host_name, literal},
+    inventory::{Hosts, host_name},
     link,
 };
 
@@ -51,84 +51,45 @@ impl Run for Inventory {
         let ssh = link::ensure(&app.host.user_dir, &app.host.exe)?;
         let mut all = Hosts::default();
         for cluster in &clusters {
-            all.add(&app.block_on(async { Ok(status::status(&app.host, cluster).await?) })?, &ssh);
+            add(&mut all, &app.block_on(async { Ok(status::status(&app.host, cluster).await?) })?, &ssh);
         }
-        match self.host {
-            None => app.output.json(&all.document())?,
-            Some(host) => app.output.json(all.variables.get(&host).unwrap_or(&json!({})))?,
-        }
+        app.output.json(&all.document(self.host.as_deref()))?;
         Ok(Exit::SUCCESS)
     }
 }
 
-/// The hosts of an inventory, with their variables and groups.
-#[derive(Debug, Default)]
-struct Hosts {
-    variables: BTreeMap<String, Value>,
-    groups: BTreeMap<String, Vec<String>>,
-}
-
-impl Hosts {
-    fn add(&mut self, status: &ClusterStatus, ssh: &Path) {
-        let cluster = &status.cluster;
-        let engine = status.nodes.first().map(|node| node.engine.kind).unwrap_or_default();
-        for node in &status.nodes {
-            let part = node.engine.part.map(|part| match part {
-                KubernetesRole::ControlPlane => "control_plane",
-                KubernetesRole::Worker => "worker",
-            });
-            let name = format!("{}.{cluster}", node.name);
-            let more = json!({ "stead_node": node.name, "stead_addresses": node.addresses });
-            self.put(name, cluster, ssh, more, ["nodes"].into_iter().chain(part));
-        }
-        let nodes = self.groups.get(&group(cluster.as_str())).cloned().unwrap_or_default();
-        self.groups.entry(group(&engine.to_string())).or_default().extend(nodes);
-        // Kubernetes pods are not listed, because changes made in them do not persist.
-        if Dialect::of(engine).is_none() {
-            return;
-        }
-        for instance in &status.instances {
-            let name = format!("{}.{cluster}", host_name(&instance.name.replace('/', ".")));
-            if self.variables.contains_key(&name) {
-                continue;
-            }
-            let more = json!({
-                "stead_node": instance.node, "stead_instance": instance.name, "stead_state": instance.state,
-                "stead_addresses": instance.addresses,
-            });
-            self.put(name, cluster, ssh, more, [INSTANCES]);
-        }
-    }
-
-    fn put<'a>(
-        &mut self,
-        name: String,
-        cluster: &ClusterName,
-        ssh: &Path,
-        more: Value,
-        groups: impl IntoIterator<Item = &'a str>,
-    ) {
-        let mut variables = json!({
-            "ansible_connection": "ssh",
-            "ansible_ssh_executable": ssh,
-            // Pipe files through Stead's ssh emulator, because there is no SFTP server.
-            "ansible_ssh_transfer_method": "piped",
-            "stead_cluster": cluster,
+fn add(hosts: &mut Hosts, status: &ClusterStatus, ssh: &Path) {
+    let cluster = &status.cluster;
+    let with_connection = |mut variables: Value| {
+        variables["ansible_connection"] = json!("ssh");
+        variables["ansible_ssh_executable"] = json!(ssh);
+        // Pipe files through Stead's ssh emulator, because there is no SFTP server.
+        variables["ansible_ssh_transfer_method"] = json!("piped");
+        variables["stead_cluster"] = json!(cluster);
+        variables
+    };
+    let engine = status.nodes.first().map(|node| node.engine.kind).unwrap_or_default();
+    for node in &status.nodes {
+        let part = node.engine.part.map(|part| match part {
+            KubernetesRole::ControlPlane => "control_plane",
+            KubernetesRole::Worker => "worker",
         });
-        if let (Value::Object(all), Value::Object(more)) = (&mut variables, more) {
-            all.extend(more);
-        }
-        self.variables.insert(name.clone(), literal(variables));
-        for group in groups.into_iter().map(str::to_owned).chain([group(cluster.as_str())]) {
-            self.groups.entry(group).or_default().push(name.clone());
-        }
+        let variables =
+            with_connection(json!({ "stead_node": node.name, "stead_addresses": node.addresses }));
+        let engine = engine.to_string();
+        let groups = ["nodes", cluster.as_str(), &engine];
+        hosts.put(format!("{}.{cluster}", node.name), variables, groups.into_iter().chain(part));
     }
-
-    fn document(&self) -> Value {
-        let groups = self.groups.iter().map(|(name, hosts)| (name.clone(), json!({ "hosts": hosts })));
-        let mut all: Map<String, Value> = groups.collect();
-        all.insert("_meta".into(), json!({ "hostvars": self.variables }));
-        Value::Object(all)
+    // Kubernetes pods are not listed, because changes made in them do not persist.
+    for instance in status.instances.iter().filter(|_| Dialect::of(engine).is_some()) {
+        let name = format!("{}.{cluster}", host_name(&instance.name.replace('/', ".")));
+        let variables = with_connection(json!({
+            "stead_node": instance.node, "stead_instance": instance.name, "stead_state": instance.state,
+            "stead_addresses": instance.addresses,
+        }));
+        if !hosts.has(&name) {
+            hosts.put(name, variables, [INSTANCES, cluster.as_str()]);
+        }
     }
 }
 
@@ -147,10 +108,10 @@ mod tests {
             skip(Skip::MissingProgram("ansible".into()));
         };
         let mut hosts = Hosts::default();
-        let more = json!({ "stead_instance": "{{7*7}}/e1" });
-        hosts.put(host_name("{{7*7}}.e1"), &"c".parse().unwrap(), Path::new("/{{8*8}}"), more, [INSTANCES]);
+        let more = json!({ "stead_instance": "{{7*7}}/e1", "ansible_ssh_executable": "/{{8*8}}" });
+        hosts.put(host_name("{{7*7}}.e1"), more, [INSTANCES]);
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("inventory.json"), hosts.document().to_string()).unwrap();
+        fs::write(dir.path().join("inventory.json"), hosts.document(None).to_string()).unwrap();
         let script = dir.path().join("inventory");
         fs::write(&script, "#!/bin/sh\nexec cat \"$0.json\"\n").unwrap();
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();

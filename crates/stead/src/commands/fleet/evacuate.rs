@@ -56,8 +56,12 @@ impl Run for Evacuate {
                 let on_wait = |message| app.output.print_err(message);
                 let planned = evacuation::plan_evacuation(session.request(), &member, &clock, &on_wait).await?;
                 note_cleanup(app, &session.client).await?;
-                print_result(app, self.json, &planned, table(&planned))?;
-                return Ok(Exit::success_if(planned.blockers(self.stop).is_empty()));
+                let outages = planned.outages(self.stop);
+                let blocked = String::from_iter(outages.iter().map(|outage| format!("blocked: {}\n", one_line(outage))));
+                let mut value = serde_json::json!(planned);
+                value["outages"] = serde_json::json!(outages);
+                print_result(app, self.json, &value, table(&planned) + &blocked)?;
+                return Ok(Exit::success_if(planned.blockers(self.stop).is_empty() && outages.is_empty()));
             }
             self.moving.reason.begin(app, &self.moving.target, "evacuate", &member.0)?;
             let report = session

@@ -8,18 +8,24 @@ use crate::{
     member_shell::ShellArgument,
 };
 use clap::Args;
+use jiff::Timestamp;
 use stead_core::text::one_line;
 use stead_fleet::audit::Action;
 use stead_fleet::{
     liveness::Evidence,
     lock,
-    maintenance::evacuation::{failover, failover::Relocation},
+    maintenance::evacuation::{
+        failover,
+        failover::{Relocation, Replacement},
+    },
 };
+use stead_instance::interval;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Start the instances of a dead member on other members.
 ///
-/// The member must be offline, and only instances on shared storage, such as Ceph, can move. Nothing is changed until
+/// The member must be offline. An instance on shared storage, such as Ceph, moves. An instance with a replica is replaced by
+/// that replica, and loses what it wrote after the replica's recovery point. Nothing is changed until
 /// the fence command has succeeded, because an instance that runs twice destroys its disk. The command also refuses if
 /// the host then answers or refuses a connection on any of its known addresses. When the member is back,
 /// `stead fleet restore` moves the instances back. Rerun an interrupted command to resume it.
@@ -54,7 +60,7 @@ pub struct Failover {
 }
 
 /// An empty command succeeds, so an unset shell variable would otherwise skip the fencing.
-fn non_blank(command: &str) -> Result<String, &'static str> {
+pub(super) fn non_blank(command: &str) -> Result<String, &'static str> {
     if command.trim().is_empty() { Err("the command is empty") } else { Ok(command.to_owned()) }
 }
 
@@ -73,11 +79,22 @@ impl Run for Failover {
                 true => Box::pin(failover::preview(session.request(), &member, &progress)).await?,
                 false => make_plan().await?,
             };
-            let Some(fence) = self.fence.as_deref().filter(|_| !self.dry_run && !plan.relocations.is_empty())
-            else {
-                return self.report(app, &plan, &plan.relocations, &[], None);
+            let Some(fence) = self.fence.as_deref().filter(|_| !self.dry_run && !plan.is_empty()) else {
+                let planned = plan
+                    .relocations
+                    .iter()
+                    .map(|r| &r.instance)
+                    .chain(plan.replacements.iter().map(|r| &r.instance));
+                return self.report(app, &plan, &planned.cloned().collect::<Vec<_>>(), &[], None);
             };
-            lock::check_free(&session.client, &directory(app), self.take_over).await?;
+            for replacement in &plan.replacements {
+                progress(one_line(format!(
+                    "{} will continue {}",
+                    replacement.instance,
+                    from_replica(replacement)
+                )));
+            }
+            lock::check_available(&session.client, &directory(app), self.take_over).await?;
             self.reason.begin(app, &self.target, "failover", &member.0)?;
             audit::record(app, Action::Fence, &member, "");
             progress(format!("fencing {member}"));
@@ -86,20 +103,15 @@ impl Run for Failover {
             let evidence = fenced.evidence().clone();
             print_evidence(app, &member, &evidence, "the fence command's exit status");
             let (mut moved, mut failed) = (Vec::new(), Vec::new());
-            let mut record = |relocation: &Relocation, error: Option<String>| match error {
+            let mut record = |instance: &InstanceId, to: &MemberName, error: Option<String>| match error {
                 None => {
-                    progress(one_line(format!("{} is on {}", relocation.instance, relocation.to)));
-                    audit::record(
-                        app,
-                        Action::Moved,
-                        &relocation.instance,
-                        format!("from {member} to {}", relocation.to),
-                    );
-                    moved.push(relocation.clone());
+                    progress(one_line(format!("{instance} is on {to}")));
+                    audit::record(app, Action::Moved, instance, format!("from {member} to {to}"));
+                    moved.push(instance.clone());
                 }
                 Some(error) => {
-                    audit::record(app, Action::NotMoved, &relocation.instance, &error);
-                    failed.push((relocation.instance.clone(), error));
+                    audit::record(app, Action::NotMoved, instance, &error);
+                    failed.push((instance.clone(), error));
                 }
             };
             let run = async |stop| {
@@ -108,10 +120,21 @@ impl Run for Failover {
                 failover::apply(session.request(), &plan, fenced, stop, &mut record).await?;
                 Ok(plan)
             };
-            let plan = session.with_lock(app, "failover", run).await?;
+            let plan = session.with_lock(app, lock::FAILOVER, run).await?;
+            let relocated = plan.relocations.iter().map(|r| (&r.instance, r.start));
+            let started = relocated.chain(plan.replacements.iter().map(|r| (&r.instance, r.start)));
+            let started = Vec::from_iter(
+                started.filter(|(id, start)| *start && moved.contains(id)).map(|(id, _)| id.clone()),
+            );
+            failed.extend(Box::pin(failover::failing_checks(&session.client, &started, &progress)).await);
             self.report(app, &plan, &moved, &failed, Some(&evidence))
         })
     }
+}
+
+fn from_replica(Replacement { to, recovery_point, .. }: &Replacement) -> String {
+    let age = interval::show(Timestamp::now().duration_since(*recovery_point));
+    format!("from its replica on {to}, with the data of {} ({age} ago)", recovery_point.strftime("%F %T UTC"))
 }
 
 impl Failover {
@@ -119,7 +142,7 @@ impl Failover {
         &self,
         app: &App,
         plan: &failover::Failover,
-        moved: &[Relocation],
+        done: &[InstanceId],
         failed: &[(InstanceId, String)],
         evidence: Option<&Evidence>,
     ) -> Result<Exit> {
@@ -128,11 +151,22 @@ impl Failover {
             let verb = if self.dry_run { "would be moved" } else { "was moved" };
             format!("{instance} {verb} to {to} and {}", if *start { "started" } else { "left stopped" })
         };
-        let mut lines: Vec<String> = moved.iter().map(describe).collect();
+        let moved = Vec::from_iter(plan.relocations.iter().filter(|r| done.contains(&r.instance)));
+        let promoted = Vec::from_iter(plan.replacements.iter().filter(|r| done.contains(&r.instance)));
+        let mut lines: Vec<String> = moved.iter().copied().map(describe).collect();
+        lines.extend(promoted.iter().map(|replacement| {
+            let verb = match (self.dry_run, replacement.start) {
+                (true, true) => "would start",
+                (true, false) => "would be recovered, and left stopped,",
+                (false, true) => "has started",
+                (false, false) => "was recovered, and left stopped,",
+            };
+            format!("{} {verb} {}", replacement.instance, from_replica(replacement))
+        }));
         lines.extend(failed.iter().map(|(id, error)| format!("cannot move or start {id}: {error}")));
         lines.extend(plan.remaining.iter().map(|(id, reason)| format!("{id} stays on {member}: {reason}")));
-        let is_complete = moved.len() == plan.relocations.len();
-        if plan.relocations.is_empty() {
+        let is_complete = done.len() == plan.relocations.len() + plan.replacements.len();
+        if plan.is_empty() {
             let verb = if self.dry_run { "would not be" } else { "is not" };
             lines.push(format!("{member} has no instance that can move, so it {verb} fenced"));
         } else if !is_complete {
@@ -141,10 +175,10 @@ impl Failover {
             let flags = self.target.flags();
             lines.push(format!("when {member} is back, run `stead fleet restore {member}{flags}`"));
         }
-        let is_done = is_complete && plan.remaining.is_empty();
+        let is_done = is_complete && plan.remaining.is_empty() && failed.is_empty();
         let value = serde_json::json!({
             "done": is_done, "moves": moved, "failed": reasons_json(failed), "staying": reasons_json(&plan.remaining),
-            "fencing": evidence,
+            "promotions": promoted, "fencing": evidence,
         });
         print_result(
             app,

@@ -2,21 +2,27 @@
 
 pub mod audit;
 mod backup;
+mod backup_instances;
 mod channel;
 mod evacuate;
 mod failover;
 mod forget;
 mod frontend;
 mod health;
+mod inventory;
 mod place;
 mod plan;
 pub mod provision;
 mod rebalance;
 mod recover;
 mod remotes;
+mod remove;
 mod repair;
+mod replicate;
+mod repository;
 mod restore;
 mod restore_database;
+mod restore_instances;
 mod scriptlet;
 mod session;
 mod snapshot;
@@ -76,8 +82,12 @@ subcommands! {
     Evacuate(evacuate::Evacuate),
     Failover(failover::Failover),
     Restore(restore::Restore),
+    Remove(remove::Remove),
     Upgrade(Box<upgrade::Upgrade>),
     UpgradeEngine(Box<upgrade_engine::UpgradeEngine>),
+    Replicate(replicate::Replicate),
+    BackupInstances(Box<backup_instances::BackupInstances>),
+    RestoreInstances(Box<restore_instances::RestoreInstances>),
     Backup(backup::Backup),
     RestoreDatabase(restore_database::RestoreDatabase),
     Recover(recover::Recover),
@@ -86,6 +96,7 @@ subcommands! {
     Repair(repair::Repair),
     Place(place::Place),
     Provision(Box<provision::Provision>),
+    Inventory(inventory::Inventory),
     Scriptlet(scriptlet::Scriptlet),
     Frontend(frontend::Frontend),
     Snapshot(snapshot::Snapshot),

@@ -167,7 +167,7 @@ impl Run for Provision {
     }
 }
 
-fn ansible_host(app: &App, connection: &InstanceConnection) -> Result<AnsibleHost> {
+pub(super) fn ansible_host(app: &App, connection: &InstanceConnection) -> Result<AnsibleHost> {
     let InstanceConnection { target, id } = connection;
     let remote = target.remote.as_ref().map(ToString::to_string);
     let cluster = remote.or(target.cluster.as_ref().map(ToString::to_string));

@@ -4,7 +4,7 @@ use super::{
     directory,
     plan::PlanArgs,
     reasons_json,
-    session::{parallel_moves, with_lock},
+    session::{OutageArgs, parallel_moves, with_lock},
 };
 use crate::commands::fleet::audit::{self, Reason};
 use crate::{
@@ -45,6 +45,8 @@ pub struct Rebalance {
     /// Time allowed for an instance to shut down. An instance that takes longer is not moved.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
+    #[command(flatten)]
+    outages: OutageArgs,
     /// Start moves only in this maintenance window, in this host's time zone. May be repeated. Outside a window, the
     /// command waits for the next one and then replans.
     #[arg(long, value_name = "HH:MM-HH:MM")]
@@ -85,6 +87,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
         parallel,
         mib_per_s: args.bandwidth,
         stop_timeout: Duration::from_secs(args.stop_timeout.into()),
+        allowed_outages: args.outages.allow_outage.clone(),
         ..Limits::default()
     };
     let shell = args.plan.target.shell(app, &args.plan.shell, &client).await?;

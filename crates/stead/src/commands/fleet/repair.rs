@@ -30,10 +30,11 @@ pub struct Repair {
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     /// Make this leftover the volume of its stopped instance. The instance's present volume is kept as a leftover, unless
-    /// it is redundant.
+    /// it is redundant. MEMBER:INSTANCE promotes a replica whose instance no longer exists.
     #[arg(long, value_name = "MEMBER:PATH", conflicts_with_all = ["names", "discard"])]
     put_back: Option<String>,
-    /// Delete this leftover permanently, even if it has the only copy of some data.
+    /// Delete this leftover permanently, even if it has the only copy of some data. MEMBER:INSTANCE deletes a diverged
+    /// original or a replica, with its volumes.
     #[arg(long, value_name = "MEMBER:PATH", conflicts_with = "names")]
     discard: Option<String>,
     #[command(flatten)]
@@ -99,7 +100,7 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
         // A put-back is meant to keep the volume that it replaces.
         Outcome::Kept(VolumeError::MayBeNeeded(_)) => !matches!(task, Task::PutBack(_)),
         Outcome::Kept(_) => true,
-        Outcome::Listed | Outcome::Removed(_) | Outcome::PutBack { .. } => false,
+        Outcome::Listed | Outcome::Removed(_) | Outcome::PutBack { .. } | Outcome::Promoted(_) => false,
     };
     Ok(Exit::success_if(!report.findings.iter().any(has_failed)))
 }
@@ -127,6 +128,7 @@ fn describe(finding: &Finding, task: Task<'_>, flags: &str) -> String {
                 |name| format!("warning: this copy lacks the snapshot {name}; delete that snapshot");
             lines.extend(missing_snapshots.iter().map(warning));
         }
+        Outcome::Promoted(instance) => lines.push(format!("put back: {instance} is on {member} and stopped")),
         Outcome::Kept(error) => {
             lines.push(format!("not removed: {}", stead_os::chain(error)));
             match error {

@@ -13,7 +13,7 @@ use clap::Args;
 use stead_fleet::maintenance::evacuation;
 use stead_placement::snapshot::MemberName;
 
-/// Put an evacuated member back in service and move its instances back.
+/// Put a member back in service after an evacuation, a failover or its replacement, and move its instances back.
 ///
 /// An instance returns only if the placement rules still allow it. Otherwise it stays where it is, and the next
 /// `restore` tries again.
@@ -49,7 +49,7 @@ impl Run for Restore {
             let end = match report.is_done {
                 true => format!("{member} is restored\n"),
                 false => format!(
-                    "{member} is back in service, but some of its instances are stopped or still on other members\n"
+                    "{member} is back in service, but some of its instances are stopped, fail their checks or are still on other members\n"
                 ),
             };
             print_report(app, &report, &end, self.json)

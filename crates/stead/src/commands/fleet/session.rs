@@ -19,6 +19,7 @@ use stead_fleet::{
     plan::goal::Goal,
     rebalance::{Limits, OutsideWindow, Request},
     shell::Shell,
+    volumes::VolumeError,
 };
 use stead_incus::Client;
 use stead_placement::Policy;
@@ -43,17 +44,27 @@ pub struct MoveArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
     #[command(flatten)]
+    outages: OutageArgs,
+    #[command(flatten)]
     pub reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
 }
 
+/// The services that a command may interrupt.
+#[derive(Debug, Args)]
+pub struct OutageArgs {
+    /// Stop this instance even if it is the last serving one of its spread group. May be repeated.
+    #[arg(long, value_name = "INSTANCE", value_delimiter = ',')]
+    pub allow_outage: Vec<String>,
+}
+
 /// A connection to a cluster, with everything needed to move its instances.
 pub struct Session {
     pub client: Client,
     pub shell: Box<dyn Shell>,
-    policy: Policy,
+    pub policy: Policy,
     limits: Limits,
     journals: PathBuf,
     take_over: bool,
@@ -64,6 +75,7 @@ impl MoveArgs {
         let limits = Limits {
             parallel: parallel_moves(app, self.parallel),
             stop_timeout: Duration::from_secs(self.stop_timeout.into()),
+            allowed_outages: self.outages.allow_outage.clone(),
             ..Limits::default()
         };
         Ok(Session {
@@ -86,6 +98,17 @@ impl Session {
         let client = target.quorate_client(app).await?;
         let shell = target.shell(app, shell, &client).await?;
         Ok(Self { client, shell, policy, limits: Limits::default(), journals: directory(app), take_over })
+    }
+
+    /// Fails unless the shell reaches a member, for a command that cannot work without it.
+    pub async fn require_shell(&self) -> Result<()> {
+        let members = self.client.members().await?;
+        match members.first() {
+            Some(first) if !members.iter().any(|m| self.shell.reaches(&m.server_name)) => {
+                Err(VolumeError::NoShell(first.server_name.as_str().into()).into())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns a request to balance the cluster. Evacuations and upgrades override its `goal` field.
@@ -151,9 +174,26 @@ pub async fn with_lock<T>(
         return result;
     }
     if !is_locked.get() {
-        app.output.print_err("taking the cluster lock, which is slow while a member is unreachable");
+        app.output.print_err(
+            "waiting for the cluster lock; a replication, a backup or an unreachable member delays it",
+        );
     }
     run.await
+}
+
+/// Runs `action`, which takes the lock itself where it needs it. Ctrl-C works as in [`with_lock`].
+pub async fn with_ctrl_c<T>(
+    app: &App,
+    action: impl AsyncFnOnce(watch::Receiver<bool>) -> Result<T>,
+) -> Result<T> {
+    let (stop, stopping) = watch::channel(false);
+    tokio::select! {
+        biased;
+        signalled = second_ctrl_c(app, stop) => {
+            signalled.and(Err(Error::interrupted("interrupted; rerun the command to finish the work in progress")))
+        }
+        result = Box::pin(action(stopping)) => result,
+    }
 }
 
 /// Returns the current time in this host's time zone.

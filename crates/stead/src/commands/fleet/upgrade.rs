@@ -15,6 +15,7 @@ use std::{cell::Cell, time::Duration};
 use stead_core::ImageName;
 use stead_fleet::audit::Action;
 use stead_fleet::{
+    health::Problem,
     lock::LockError,
     rebalance::{OutsideWindow, Request, window::Window},
     upgrade::{
@@ -84,6 +85,10 @@ pub struct Upgrade {
     /// Do not wait for Ceph to be healthy before each member.
     #[arg(long)]
     skip_storage_check: bool,
+    /// Start only if the cluster has no problem at all, stop before the next member if an instance is stopped or fails
+    /// its check, and never resume an upgrade that has failed.
+    #[arg(long, conflicts_with = "restart")]
+    unattended: bool,
     /// Discard an unfinished upgrade and start again with the first member.
     #[arg(long)]
     restart: bool,
@@ -161,6 +166,7 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
         request,
         timeout,
         check_storage: !args.skip_storage_check,
+        is_unattended: args.unattended,
         clock: &clock,
         emit: &emit,
     };
@@ -171,7 +177,21 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
     for member in members.iter().filter(|_| options.reboot || options.image.is_some()) {
         hosts.check_persistent(&member.0).await?;
     }
+    let require_health = async || {
+        if !args.unattended {
+            return Ok(());
+        }
+        let health = args.moving.target.full_health(app, &args.moving.shell, &session.policy).await?;
+        let problems = Vec::from_iter(health.problems.iter().map(Problem::sentence)).join("; ");
+        let text = format!("the cluster is not healthy, so no member was upgraded: {problems}");
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::failed_hint(text, "`stead fleet health` says what to do"))
+        }
+    };
     if args.dry_run {
+        require_health().await?;
         let plan = host::plan(context, options).await?;
         print_result(app, args.json, &plan, plan.to_string())?;
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
@@ -180,6 +200,8 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
     let report = session
         .with_lock(app, "upgrade", async |stop| {
             has_lock.set(true);
+            // Under the lock, no replication has paused an instance.
+            require_health().await?;
             Ok(host::upgrade(context, options, args.restart, stop).await?)
         })
         .await?;

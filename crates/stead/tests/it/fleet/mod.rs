@@ -24,6 +24,7 @@ mod stuck_member;
 mod succession;
 pub mod sysctl;
 pub mod unmovable;
+mod week;
 
 use crate::{
     common::{CommandOutput, World, decode_output, eventually, faults::kill_after},

@@ -40,6 +40,7 @@ fn packages_are_complete_reproducible_and_pass_lintian() {
             "/stead.fish",
             "/systemd/system/stead.service",
             "/systemd/system/stead-fleet-backup.timer",
+            "/systemd/system/stead-fleet-replicate.timer",
             "/systemd/user/stead.service",
             "/stead/prometheus/alerts.yml",
             "/stead/apparmor/stead",

@@ -2,6 +2,7 @@
 
 use super::ChannelArgs;
 use crate::commands::fleet::audit::{self, Reason};
+use crate::commands::fleet::session::OutageArgs;
 use crate::{
     cli::{App, Exit, Run},
     commands::fleet::{print_result, session::with_lock},
@@ -15,6 +16,7 @@ use stead_fleet::channel::{
     rebuild::{Event, Plan, Timing},
     short,
 };
+use stead_instance::service::Outages;
 
 /// Rebuild instances from their channel's current image, one at a time.
 ///
@@ -37,6 +39,8 @@ pub struct Rebuild {
     /// Time for which a rebuilt instance must keep running before the next one is rebuilt.
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     settle: u32,
+    #[command(flatten)]
+    outages: OutageArgs,
     #[command(flatten)]
     reason: Reason,
     /// Take over the cluster lock from a command that exited without releasing it.
@@ -80,7 +84,8 @@ impl Run for Rebuild {
                         Event::Done(instance) => format!("{instance} now has image {}", short(&plan.image)),
                     });
                 };
-                let left = channels.rebuild(&plan, timing, stop, &emit).await?;
+                let outages = Outages { allowed: self.outages.allow_outage.clone(), ..Outages::default() };
+                let left = channels.rebuild(&plan, timing, &outages, stop, &emit).await?;
                 Ok((plan, left))
             })
             .await?;

@@ -1,4 +1,4 @@
-//! The crash matrix: each step of a move, an evacuation, a restore, a failover and a repair meets each fault, on real
+//! The crash matrix: each step of a move, an evacuation, a restore, a failover, a replication, a backup and a repair meets each fault, on real
 //! clusters. The test then follows Stead's advice. Synced data must exist, each instance must run exactly once, and
 //! health must never be good before that.
 //!
@@ -15,7 +15,10 @@ mod lab;
 mod maintenance;
 mod metadata;
 mod moves;
+mod protection;
 mod repair;
+mod unit;
+mod units;
 mod without_shell;
 
 use lab::Lab;

@@ -2,6 +2,10 @@
 //!
 //! This module manages the connections. Interpreting the responses is left to the client.
 
+mod streams;
+
+pub use streams::Download;
+
 use crate::{
     error::Error,
     request::{Body, Part, Request, Source},
@@ -270,6 +274,16 @@ impl Transport {
 
     async fn exchange(&self, request: &Request, to: Option<&Path>) -> Result<Response, Error> {
         let (connection, response) = self.send_head(request).await?;
+        self.read_response(request, connection, response, to).await
+    }
+
+    async fn read_response(
+        &self,
+        request: &Request,
+        connection: Connection<OutBody>,
+        response: http::Response<hyper::body::Incoming>,
+        to: Option<&Path>,
+    ) -> Result<Response, Error> {
         let (status, headers) = (response.status(), response.headers().clone());
         let mut body = response.into_body();
         let response_body = match to {
@@ -399,14 +413,18 @@ impl Transport {
                 }
             }
         }
-        let stream = self.connect().await.inspect_err(|_| self.record_loss())?;
-        let mut connection = Connection::open(&self.endpoint, stream).await.map_err(|source| {
-            self.record_loss();
-            Error::Connect { endpoint: self.endpoint.to_string(), source: io::Error::other(source) }
-        })?;
+        let mut connection = self.open_connection().await?;
         let http = self.to_http(request).await?;
         let response = connection.send(http).await.map_err(broken)?;
         Ok((connection, response))
+    }
+
+    async fn open_connection(&self) -> Result<Connection<OutBody>, Error> {
+        let stream = self.connect().await.inspect_err(|_| self.record_loss())?;
+        Connection::open(&self.endpoint, stream).await.map_err(|source| {
+            self.record_loss();
+            Error::Connect { endpoint: self.endpoint.to_string(), source: io::Error::other(source) }
+        })
     }
 
     /// Reads the next chunk of a response body. Fails if the chunk is larger than `left`, the number of bytes that the

@@ -1,0 +1,310 @@
+//! Plans and makes backups. The engines cannot export a snapshot, so a unit is copied during one pause, and the copy is exported.
+
+use super::{BackupError, Context, Retention, archive, catalog::file_of, manifest::Manifest};
+use crate::{
+    deletion::Evidence,
+    hold,
+    instance::{id_of, operations::await_idle, power, project_of, temporary::is_temporary},
+    observe::size,
+    replication::Pause,
+};
+use futures_util::future::{join_all, try_join_all};
+use jiff::Timestamp;
+use serde::Serialize;
+use std::time::Duration;
+use stead_core::{
+    format,
+    instance::{BACKED_UP, IDENTITY, REPLICA_OF, UNPROVEN},
+};
+use stead_incus::{
+    Scope,
+    mobility::{is_dependent, volume_of},
+    requests::{disks::Disk, instances::Detail},
+    types::{Config, Devices, Instance},
+};
+use stead_instance::{
+    protection::Storage,
+    unit::{
+        Unit, copies,
+        names::{self, MAX_NAME_BYTES, Role},
+        point,
+        schedule::{Schedule, backed_up},
+        while_online,
+    },
+};
+use stead_os::chain;
+use stead_placement::snapshot::InstanceId;
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Step {
+    pub instance: InstanceId,
+    pub volumes: Vec<String>,
+    /// The sources of the disks that the backup lacks: host paths, portable volumes, and volumes in shared pools.
+    pub omitted: Vec<String>,
+    pub pause: Pause,
+    /// The size of the disks, as far as it is known.
+    pub bytes: u64,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Plan {
+    pub steps: Vec<Step>,
+    /// The instances that get no backup, each with the reason.
+    pub refused: Vec<(InstanceId, String)>,
+}
+
+/// A backup that the repository has.
+#[derive(Debug, Clone, Serialize)]
+pub struct Done {
+    #[serde(flatten)]
+    pub step: Step,
+    pub snapshot: String,
+    pub taken: Timestamp,
+    pub pause_ms: u128,
+}
+
+#[derive(Debug)]
+pub struct Report {
+    pub done: Vec<Done>,
+    pub failed: Vec<(InstanceId, String)>,
+    /// The result of deleting older backups.
+    pub retention: Result<(), BackupError>,
+}
+
+/// Plans the backups of the instances `names`, of all instances, or else of those that are due.
+pub async fn plan(context: Context<'_>, names: &[String], is_for_all: bool) -> Result<Plan, BackupError> {
+    let all = instances(context).await?;
+    let own = || all.iter().filter(|i| !names::is_auxiliary(&i.name) && !is_temporary(i));
+    if let Some(unknown) = names.iter().find(|name| !own().any(|i| id_of(i).is_named(name))) {
+        return Err(BackupError::NoInstance(unknown.clone()));
+    }
+    let mut plan = Plan::default();
+    for instance in own() {
+        let is_wanted = match Schedule::of_backup(instance) {
+            _ if is_for_all || !names.is_empty() => {
+                Ok(is_for_all || names.iter().any(|name| id_of(instance).is_named(name)))
+            }
+            schedule => schedule
+                .map(|schedule| schedule.is_some_and(|s| s.is_due(backed_up(instance), Timestamp::now()))),
+        };
+        match is_wanted {
+            Ok(false) => {}
+            Ok(true) => match Box::pin(step(context, instance)).await {
+                Ok(step) => plan.steps.push(step),
+                Err(error) => plan.refused.push((id_of(instance), chain(&error))),
+            },
+            Err(reason) => plan.refused.push((id_of(instance), reason)),
+        }
+    }
+    Ok(plan)
+}
+
+async fn instances(context: Context<'_>) -> Result<Vec<Instance>, BackupError> {
+    Ok(context.client.list_instances(Scope::AllProjects, Detail::Settings, None).await?)
+}
+
+fn obstacle(instance: &Instance) -> Option<String> {
+    Some(if instance.expanded_devices.is_empty() && instance.status == "Error" {
+        format!("its member {} does not respond", instance.location)
+    } else if instance.name.len() > MAX_NAME_BYTES {
+        format!("its name is longer than {MAX_NAME_BYTES} characters")
+    } else if instance.is_opennebula_vm() {
+        "its disks belong to OpenNebula".into()
+    } else if instance.expanded_devices.values().any(is_dependent) {
+        "it has a dependent volume".into()
+    } else if [IDENTITY, UNPROVEN, REPLICA_OF].iter().any(|key| instance.config.contains_key(*key)) {
+        "its move or failover is unfinished".into()
+    } else {
+        return None;
+    })
+}
+
+async fn fetch(context: Context<'_>, instance: &Instance) -> Result<(Storage, Unit), BackupError> {
+    obstacle(instance).map_or(Ok(()), |reason| Err(BackupError::Refused(reason)))?;
+    let storage = Storage::fetch(context.client, project_of(instance)).await?;
+    let unit = Unit::fetch(context.client, &storage, instance).await?;
+    Ok((storage, unit))
+}
+
+async fn step(context: Context<'_>, instance: &Instance) -> Result<Step, BackupError> {
+    let (_, unit) = fetch(context, instance).await?;
+    let (disks, member) = (unit.disks(), &instance.location);
+    let sizes = try_join_all(disks.iter().map(|disk| size::of_disk(context.volumes(), disk, false))).await?;
+    let of_disks = |counts: &dyn Fn(&Disk) -> bool| -> u64 {
+        disks.iter().zip(&sizes).filter(|(disk, _)| counts(disk)).filter_map(|(_, size)| *size).sum()
+    };
+    for pool in disks.iter().filter(|disk| disk.driver == "dir").map(|disk| &disk.pool) {
+        let space = context.client.storage_space(pool, Some(member)).await?.space;
+        // The exports can be on the same filesystem as the copy.
+        let (needed, free) = (of_disks(&|disk| disk.pool == *pool), space.total.saturating_sub(space.used));
+        let staging = context.volumes().host(member).await?.staging_space().await?.unwrap_or(0);
+        let is_same = staging.abs_diff(free) <= space.total / 16;
+        let needed = needed + if is_same { of_disks(&|_| true) } else { 0 };
+        if needed > free {
+            let [needed, free] = [needed >> 20, free >> 20];
+            return Err(BackupError::Refused(format!(
+                "its temporary copy needs {needed} MiB in pool {pool}, which has {free} MiB"
+            )));
+        }
+    }
+    context.check_staging(member, of_disks(&|_| true)).await?;
+    let is_omitted = |device: &&Config| {
+        let is_own =
+            |(pool, name)| unit.volumes.iter().any(|(disk, _)| (&*disk.pool, &*disk.name) == (pool, name));
+        device.get("type").is_some_and(|kind| kind == "disk")
+            && device.contains_key("path")
+            && !volume_of(device).is_some_and(is_own)
+            || volume_of(device).is_some_and(|volume| !is_own(volume))
+    };
+    let omitted =
+        instance.expanded_devices.values().filter(is_omitted).filter_map(|device| device.get("source"));
+    Ok(Step {
+        instance: id_of(instance),
+        volumes: unit.volumes.iter().map(|(disk, _)| disk.name.clone()).collect(),
+        omitted: omitted.cloned().collect(),
+        pause: Pause::of(&unit),
+        bytes: of_disks(&|_| true),
+    })
+}
+
+/// Plans and makes backups, and then deletes the older ones of the instances that got one. A failure does not stop the others.
+pub async fn back_up(
+    context: Context<'_>,
+    (names, is_for_all): (&[String], bool),
+    keep: Retention,
+) -> Result<Report, BackupError> {
+    let _alone = context.exclusive().await?;
+    let prepare = async {
+        Box::pin(clean_up(context)).await?;
+        Box::pin(plan(context, names, is_for_all)).await
+    };
+    let opened = context.until_stopped(async { Ok(context.repository.open().await?) });
+    let (planned, opened) = tokio::join!(prepare, opened);
+    opened?;
+    let Plan { steps, refused: mut failed } = planned?;
+    let mut done = Vec::new();
+    for step in steps {
+        (context.emit)(format!("backing up {}", step.instance));
+        match Box::pin(back_up_one(context, &step)).await {
+            Ok(backup) => done.push(backup),
+            Err(error) => failed.push((step.instance, chain(&error))),
+        }
+    }
+    let files = Vec::from_iter(done.iter().map(|backup| file_of(&backup.step.instance)));
+    let forget = async { Ok(context.repository.forget(&context.source().await?, &files, keep).await?) };
+    Ok(Report { done, failed, retention: context.until_stopped(forget).await })
+}
+
+/// Resumes the instances that an interrupted run has left paused, and deletes its copies.
+async fn clean_up(context: Context<'_>) -> Result<(), BackupError> {
+    let all = instances(context).await?;
+    if all.iter().any(point::is_paused) {
+        context.locked(async { Ok(point::resume_all(context.client).await?) }).await?;
+    }
+    for copy in all.iter().filter(|i| names::has_role(&i.name, Role::Backup) && !power::may_run(i)) {
+        await_idle(context.client, project_of(copy), &copy.name).await?;
+        Box::pin(copies::delete(context.volumes(), copy, &Evidence::Unused)).await?;
+    }
+    Ok(())
+}
+
+async fn back_up_one(context: Context<'_>, step: &Step) -> Result<Done, BackupError> {
+    let (client, InstanceId { project, name }) = (context.client, &step.instance);
+    let mut disks = Vec::new();
+    let stored = async {
+        let (manifest, pause) = context.locked(copy(context, &step.instance, &mut disks)).await?;
+        hold::at("backup-copied").await;
+        let (taken, member) = (manifest.taken, manifest.member.clone());
+        let store = async { Ok(context.until_stopped(store(context, manifest, &disks)).await) };
+        Ok::<_, BackupError>((while_online(client, &[&member], store).await??, taken, pause))
+    };
+    let stored = Box::pin(stored).await;
+    if let Ok((_, taken, _)) = &stored {
+        hold::at("backup-stored").await;
+        // If the instance has just moved or left, the next run only makes one backup more.
+        let mark = Config::from([(BACKED_UP.to_owned(), taken.strftime("%FT%TZ").to_string())]);
+        let _ = client.patch_instance(project, name, &mark, &Devices::new()).await;
+    }
+    if let Some(root) = disks.first() {
+        let delete = async {
+            await_idle(client, project, &root.name).await?;
+            copies::delete_disks(context.volumes(), &[&disks[1..], &disks[..1]].concat(), &Evidence::Unused)
+                .await
+        };
+        if let Err(error) = while_online(client, &[&root.member], delete).await {
+            (context.emit)(format!("warning: the next backup deletes {}: {}", root.name, chain(&error)));
+        }
+    }
+    let (snapshot, taken, pause) = stored?;
+    Ok(Done { step: step.clone(), snapshot, taken, pause_ms: pause.as_millis() })
+}
+
+/// Copies a unit during one pause. `disks` receives the disks of the copy before they are created.
+async fn copy(
+    context: Context<'_>,
+    id: &InstanceId,
+    disks: &mut Vec<Disk>,
+) -> Result<(Manifest, Duration), BackupError> {
+    let (client, all) = (context.client, instances(context).await?);
+    let instance =
+        all.iter().find(|i| id_of(i) == *id).ok_or_else(|| BackupError::NoInstance(id.to_string()))?;
+    let (storage, unit) = fetch(context, instance).await?;
+    *disks = unit.disks_of_copy(&Role::Backup.free_name(&id.project, &id.name, &all), &instance.location);
+    // No instance has this name, so only volumes and files can remain from an earlier copy.
+    copies::delete_disks(context.volumes(), &[&disks[1..], &disks[..1]].concat(), &Evidence::Unused).await?;
+    let mut settings = copies::settings(&unit);
+    // A copy inherits what its request does not override.
+    settings[0].config.extend(copies::inert());
+    settings[0].config.extend(
+        instance
+            .config
+            .keys()
+            .filter(|key| key.starts_with("security.protection."))
+            .map(|key| (key.clone(), "false".into())),
+    );
+    let hidden = instance.devices.iter().filter(|(_, device)| !copies::is_root(device));
+    settings[0].devices.extend(hidden.map(|(name, _)| (name.clone(), copies::no_device())));
+    let sources = unit.disks();
+    let requests = Vec::from_iter(
+        disks.iter().zip(&sources).zip(&settings).map(|((to, from), own)| to.copy_from(from, own)),
+    );
+    let shares = |other: &&Instance| storage.volumes_of(other).iter().any(|disk| sources.contains(disk));
+    let mut writers = Vec::from_iter(all.iter().filter(|i| id_of(i) != *id).filter(shares));
+    writers.extend(point::needs_pause(&unit).then_some(instance));
+    let manifest = Manifest::of(client, &storage, &unit, Timestamp::now()).await?;
+    Ok((manifest, point::paused(client, &writers, &requests).await?))
+}
+
+/// Exports `disks` to a new snapshot, and returns its ID.
+async fn store(context: Context<'_>, mut manifest: Manifest, disks: &[Disk]) -> Result<String, BackupError> {
+    let mut upload = context.repository.upload(&context.source().await?, &file_of(&manifest.instance))?;
+    // An export that is still being written would keep its disk from being deleted.
+    let exports = join_all(disks.iter().map(|disk| context.client.export_disk(disk))).await;
+    let exports = exports.into_iter().collect::<Result<Vec<_>, _>>()?;
+    manifest.export_bytes = exports.iter().map(|export| export.length).collect();
+    let text = format!("{:#}\n", format::encode(&manifest).expect("a manifest always serializes"));
+    let size = text.len() as u64;
+    upload
+        .write(
+            &[&archive::header(archive::MANIFEST, size)?[..], text.as_bytes(), archive::padding(size)]
+                .concat(),
+        )
+        .await?;
+    for (index, mut export) in exports.into_iter().enumerate() {
+        upload.write(&archive::header(&archive::export_name(index), export.length)?).await?;
+        let mut ending = archive::Ending::default();
+        while let Some(chunk) = export.next().await? {
+            ending.add(&chunk);
+            upload.write(&chunk).await?;
+        }
+        if !ending.is_complete(export.length) {
+            return Err(BackupError::Refused(format!(
+                "the engine's export of the {} is truncated",
+                disks[index]
+            )));
+        }
+        hold::at("backup-partly-sent").await;
+    }
+    upload.write(&archive::END).await?;
+    Ok(upload.finish().await?)
+}

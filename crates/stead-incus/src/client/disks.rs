@@ -1,0 +1,99 @@
+//! Client methods that copy, export and import a [`Disk`].
+
+use super::{Client, Download, Operation, TRANSFER_TIMEOUT, parse_envelope, response_error};
+use crate::{
+    Envelope, Error, Request,
+    envelope::EnvelopeError,
+    requests::{
+        disks::{Disk, DiskSettings},
+        migration::Peer,
+        storage,
+    },
+    types::{Config, Snapshot, Volume, VolumePut},
+};
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+impl Client {
+    /// Sends a request, and waits for as long as a transfer may take.
+    pub async fn complete(&self, request: &Request) -> Result<(), Error> {
+        self.run(request, TRANSFER_TIMEOUT).await.map(drop)
+    }
+
+    /// Returns a custom volume, or `None` if its member has none of that name.
+    pub async fn custom_volume(&self, disk: &Disk) -> Result<Option<Volume>, Error> {
+        match self.fetch(&disk.get()).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Changes the configuration of a custom volume.
+    pub async fn change_volume(&self, disk: &Disk, change: impl Fn(&mut Config)) -> Result<(), Error> {
+        let Disk { pool, project, name, member, .. } = disk;
+        let now = self.volume(pool, project, "custom", name, Some(member)).await?;
+        let mut new: VolumePut = now.value.writable();
+        change(&mut new.config);
+        if new.config == now.value.config {
+            return Ok(());
+        }
+        self.complete(&storage::update_volume(pool, project, "custom", name, Some(member), &new, now.etag))
+            .await
+    }
+
+    /// Lists a disk's snapshots, without the disk's name in theirs.
+    pub async fn disk_snapshots(&self, disk: &Disk) -> Result<Vec<Snapshot>, Error> {
+        let mut all: Vec<Snapshot> = self.list(&disk.snapshots()).await?;
+        for snapshot in &mut all {
+            snapshot.name = snapshot.name.rsplit('/').next().unwrap_or_default().to_owned();
+        }
+        Ok(all)
+    }
+
+    /// Copies a disk with its snapshots to another member, or with `refresh` updates an earlier copy. Nothing is synced.
+    ///
+    /// The engines' own copy between members pauses a running instance on some drivers, and LXD 5.0.2 has none for volumes.
+    pub async fn send_disk(
+        &self,
+        from: &Disk,
+        to: &Disk,
+        settings: &DiskSettings,
+        refresh: bool,
+    ) -> Result<(), Error> {
+        let (source, server) = tokio::try_join!(self.member(&from.member), self.server_info())?;
+        let (sending, status) = self.start_operation(&from.send()).await?;
+        let peer = Peer {
+            operation: format!("{}{}", source.value.url, sending.path.split('?').next().unwrap_or_default()),
+            certificate: server.environment.certificate.clone(),
+            secrets: status.secrets(),
+        };
+        let received = self.complete(&to.receive(&peer, settings, refresh)).await;
+        if received.is_err() {
+            // Otherwise the source gives up after its own timeout.
+            let _ = self.cancel(&sending).await;
+        }
+        received
+    }
+
+    /// Exports a disk, and begins to download the tar file. The export stays on the member until the disk is deleted.
+    pub async fn export_disk(&self, disk: &Disk) -> Result<Download, Error> {
+        self.complete(&disk.create_export()).await?;
+        let request = disk.download_export();
+        self.transport().stream(&request).await?.map_err(|response| response_error(&request, &response))
+    }
+
+    /// Uploads an export of `length` bytes. Returns the operation that unpacks it.
+    pub async fn import_disk(
+        &self,
+        disk: &Disk,
+        length: u64,
+        chunks: mpsc::Receiver<Bytes>,
+    ) -> Result<Operation, Error> {
+        let request = disk.import(self.dialect());
+        let response = self.transport().upload(&request, length, chunks).await?;
+        match parse_envelope(&request, &response)? {
+            Envelope::Async { operation, .. } => Ok(Operation::new(request.to_string(), operation)),
+            _ => Err(Error::Envelope { request: request.to_string(), source: EnvelopeError::NoOperation }),
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! Creates and refreshes the replica of a unit on another member.
+//!
+//! The steps are: make a point, send all disks, sync them, record the point, and delete the older points. The recorded
+//! point stays whole in between, so the replica can be promoted at any moment. What the engine sends besides the point is
+//! not from one moment, and a promotion discards it.
+
+use super::{
+    Unit, UnitError, copies, dataset, names, point,
+    record::{Layout, Point, Record, Replica},
+    tie, while_online,
+};
+use crate::{
+    deletion::Evidence,
+    hold,
+    operations::await_idle,
+    power, project_of,
+    volumes::{Host, UNIT_DRIVERS, Volumes, has_directories},
+};
+use futures_util::future::{join_all, try_join_all};
+use jiff::{SignedDuration, Timestamp};
+use std::time::Duration;
+use stead_core::instance::{IDENTITY, REPLICA_OF, UNIT, UNPROVEN};
+use stead_incus::{
+    Dialect,
+    mobility::is_dependent,
+    requests::disks::Disk,
+    types::{Config, Devices},
+};
+
+/// Longer than the kernel keeps a mapped page dirty, with room for a difference between the clocks.
+const WRITEBACK: SignedDuration = SignedDuration::from_mins(2);
+
+/// The result of a replication.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replicated {
+    pub taken: Timestamp,
+    pub pause: Duration,
+}
+
+/// Returns why a unit cannot have a replica.
+pub fn obstacle(unit: &Unit) -> Option<String> {
+    let instance = &unit.instance;
+    let unsupported = unit.disks().into_iter().find(|disk| !UNIT_DRIVERS.contains(&disk.driver.as_str()));
+    Some(if let Some(disk) = unsupported {
+        format!("its pool {} uses the driver {}, and replicas need btrfs, dir or zfs", disk.pool, disk.driver)
+    } else if instance.name.len() > names::MAX_NAME_BYTES {
+        format!("its name is longer than {} characters", names::MAX_NAME_BYTES)
+    } else if instance.ephemeral {
+        "it is ephemeral".into()
+    } else if instance.is_opennebula_vm() {
+        "its disks belong to OpenNebula".into()
+    } else if instance.expanded_devices.values().any(is_dependent) {
+        "it has a dependent volume".into()
+    } else if [IDENTITY, UNPROVEN, REPLICA_OF].iter().any(|key| instance.config.contains_key(*key)) {
+        "its move or failover is unfinished".into()
+    } else {
+        return unit.volumes.iter().find_map(|(_, volume)| tie(instance, volume));
+    })
+}
+
+/// Returns whether sending the changes since the replica's point is enough. Otherwise the unit needs a new replica.
+pub async fn can_refresh(volumes: Volumes<'_>, unit: &Unit, replica: &Replica) -> Result<bool, UnitError> {
+    let Some(point) = replica.record.point.as_ref().filter(|point| point.layout == Layout::of(unit)) else {
+        return Ok(false);
+    };
+    let (client, host) = (volumes.client, volumes.host(&unit.root.member).await?);
+    let has_base = async |disk: &Disk| -> Result<bool, UnitError> {
+        let recorded = client.disk_snapshots(disk).await?;
+        let points =
+            Vec::from_iter(recorded.iter().map(|s| &s.name).filter(|name| name.starts_with(point::PREFIX)));
+        Ok(points.contains(&&point.name)
+            && match disk.driver.as_str() {
+                // A refresh in LXD 5.0 leaves a btrfs volume that can be neither refreshed nor deleted.
+                "btrfs" if client.dialect() == Dialect::Lxd => false,
+                "btrfs" => {
+                    let stored = host.stored_snapshots(disk).await?;
+                    stored.iter().any(|s| s.name == point.name) && !stored.iter().any(|s| s.is_received)
+                }
+                // After an interrupted refresh, rsync could take a torn file for a current one.
+                "dir" => points.iter().all(|name| **name <= point.name),
+                _ => true,
+            })
+    };
+    Ok(try_join_all(unit.disks().iter().map(has_base)).await?.into_iter().all(|has_base| has_base))
+}
+
+/// Sends the changes since the replica's point. [`can_refresh`] must hold.
+pub async fn refresh(
+    volumes: Volumes<'_>,
+    unit: &Unit,
+    mut replica: Replica,
+) -> Result<Replicated, UnitError> {
+    let (client, member) = (volumes.client, replica.instance.location.clone());
+    let base = replica.record.point.clone().expect("a replica that can be refreshed has a point");
+    let run = Run::new(volumes, unit, &replica.instance.name, &member).await?;
+    let work = async {
+        await_idle(client, project_of(&unit.instance), &replica.instance.name).await?;
+        let boot = run.target.boot().await?;
+        // The engine does not send a snapshot again that the replica lists, even if a power cut has damaged it.
+        tokio::try_join!(
+            try_join_all(run.copies.iter().map(|disk| delete_after(volumes, disk, &base.name))),
+            point::delete_except(volumes, &run.disks, Some(&base.name)),
+        )?;
+        for disk in run.copies.iter().filter(|disk| disk.driver == "dir") {
+            run.target.distrust_times(disk, base.taken - WRITEBACK).await?;
+        }
+        let (point, pause) = run.take_point().await?;
+        let sends = (0..run.disks.len()).map(|index| run.send(index, None));
+        if let Err(error) = join_all(sends).await.into_iter().collect::<Result<(), _>>() {
+            if run.is_up(&boot).await {
+                // Without the base, the next plan makes a new replica instead of failing again.
+                point::delete_except(volumes, &run.disks, None).await?;
+            }
+            return Err(error);
+        }
+        run.commit(&mut replica, &boot, point, pause).await
+    };
+    while_online(client, &[&unit.root.member, &member], work).await
+}
+
+/// Creates the replica `name` on `member`. Older replicas keep their points, but can no longer be refreshed.
+pub async fn create(
+    volumes: Volumes<'_>,
+    unit: &Unit,
+    name: &str,
+    member: &str,
+) -> Result<Replicated, UnitError> {
+    let (client, project) = (volumes.client, project_of(&unit.instance));
+    let run = Run::new(volumes, unit, name, member).await?;
+    let work = async {
+        let boot = run.target.boot().await?;
+        let record =
+            Record { of: unit.root.name.clone(), unit: run.identify().await?, point: None, promotion: None };
+        point::delete_except(volumes, &run.disks, None).await?;
+        for disk in &run.disks {
+            run.source.adopt_snapshots(disk).await?;
+        }
+        // No instance has this name, so only volumes and files can remain from an earlier replica.
+        copies::delete_disks(volumes, &run.copies[1..], &Evidence::Unused).await?;
+        run.target.purge_disk(&run.copies[0], None, &Evidence::Unused).await?;
+        let (point, pause) = run.take_point().await?;
+        // The instance comes first, because it shows that the volumes exist.
+        run.send(0, Some(&record)).await?;
+        let sends = (1..run.disks.len()).map(|index| run.send(index, Some(&record)));
+        join_all(sends).await.into_iter().collect::<Result<(), _>>()?;
+        let mut replica = Replica { instance: client.instance(project, name).await?.value, record };
+        run.commit(&mut replica, &boot, point, pause).await
+    };
+    while_online(client, &[&unit.root.member, member], work).await
+}
+
+/// Deletes the snapshots of a replica's disk that it received after its point, and all other points.
+pub(super) async fn delete_after(volumes: Volumes<'_>, disk: &Disk, kept: &str) -> Result<(), UnitError> {
+    let all = volumes.client.disk_snapshots(disk).await?;
+    let created =
+        |name: &str| all.iter().find(|s| s.name == name).and_then(|s| s.created_at.parse::<Timestamp>().ok());
+    if !all.iter().any(|snapshot| snapshot.name == kept) {
+        return Err(UnitError::Refused(format!("the {disk} lacks its recovery point {kept}")));
+    }
+    let is_later = |name: &str| {
+        name != kept
+            && (name.starts_with(point::PREFIX) || created(name).is_none() || created(name) > created(kept))
+    };
+    point::delete_snapshots(volumes, disk, &is_later).await
+}
+
+/// One replication.
+struct Run<'a> {
+    volumes: Volumes<'a>,
+    unit: &'a Unit,
+    source: Host<'a>,
+    target: Host<'a>,
+    disks: Vec<Disk>,
+    /// The replica's disk for each of `disks`.
+    copies: Vec<Disk>,
+}
+
+impl<'a> Run<'a> {
+    async fn new(volumes: Volumes<'a>, unit: &'a Unit, name: &str, member: &str) -> Result<Self, UnitError> {
+        let (source, target) = tokio::try_join!(volumes.host(&unit.root.member), volumes.host(member))?;
+        Ok(Self {
+            volumes,
+            unit,
+            source,
+            target,
+            disks: unit.disks(),
+            copies: unit.disks_of_copy(name, member),
+        })
+    }
+
+    /// Returns the instance's [`UNIT`], after setting it if necessary.
+    async fn identify(&self) -> Result<String, UnitError> {
+        let Disk { project, name, .. } = &self.unit.root;
+        if let Some(known) = self.unit.instance.config.get(UNIT) {
+            return Ok(known.clone());
+        }
+        let random = stead_os::random::<8>().map_err(|error| UnitError::Refused(error.to_string()))?;
+        let setting = Config::from([(UNIT.to_owned(), stead_os::hex(&random))]);
+        self.volumes.client.patch_instance(project, name, &setting, &Devices::new()).await?;
+        Ok(setting[UNIT].clone())
+    }
+
+    async fn take_point(&self) -> Result<(Point, Duration), UnitError> {
+        let point = Point::new(self.unit);
+        let pause = point::take(self.volumes.client, self.unit, &point.name).await?;
+        hold::at("point-taken").await;
+        Ok((point, pause))
+    }
+
+    /// Refreshes one disk of the replica, or with `record` creates it.
+    async fn send(&self, index: usize, record: Option<&Record>) -> Result<(), UnitError> {
+        let mut settings = copies::settings(self.unit).swap_remove(index);
+        settings
+            .config
+            .extend(record.filter(|_| index == 0).map(|record| (REPLICA_OF.to_owned(), record.encode())));
+        let (from, to) = (&self.disks[index], &self.copies[index]);
+        Ok(self.volumes.client.send_disk(from, to, &settings, record.is_none()).await?)
+    }
+
+    /// Returns whether both members work, so that they do not explain an error.
+    async fn is_up(&self, boot: &crate::volumes::Boot) -> bool {
+        let client = self.volumes.client;
+        client.member_server(&self.source.member.0).await.is_ok()
+            && client.member_server(&self.target.member.0).await.is_ok()
+            && self.target.boot().await.is_ok_and(|now| now == *boot)
+    }
+
+    /// Makes the received point durable, records it, and deletes the older ones.
+    async fn commit(
+        &self,
+        replica: &mut Replica,
+        boot: &crate::volumes::Boot,
+        point: Point,
+        pause: Duration,
+    ) -> Result<Replicated, UnitError> {
+        let client = self.volumes.client;
+        hold::at("replica-sent").await;
+        let base = replica.record.point.as_ref().map(|base| base.name.as_str());
+        let finish = async |(disk, copy): (&Disk, &Disk)| -> Result<(), UnitError> {
+            let received = client.disk_snapshots(copy).await?;
+            let is_stored = !has_directories(&copy.driver)
+                || self.target.stored_snapshots(copy).await?.iter().any(|s| s.name == point.name);
+            if !is_stored || !received.iter().any(|snapshot| snapshot.name == point.name) {
+                return Err(UnitError::Refused(format!("the {copy} did not receive the recovery point")));
+            }
+            // The engines list snapshots from the oldest to the newest.
+            let known =
+                received.iter().position(|snapshot| Some(&*snapshot.name) == base).map_or(0, |at| at + 1);
+            for snapshot in &received[known..] {
+                self.target.restore_metadata(copy, (&self.source, disk), Some(&snapshot.name)).await?;
+            }
+            if copy.driver == "zfs" {
+                self.target.hold_snapshots(copy, &dataset(client, copy).await?, &point.name, true).await?;
+            }
+            Ok(())
+        };
+        try_join_all(self.disks.iter().zip(&self.copies).map(finish)).await?;
+        if self.target.sync_disks(&self.copies).await? != *boot {
+            return Err(UnitError::Restarted(self.target.member.0.clone()));
+        }
+        hold::at("replica-synced").await;
+        let (name, taken) = (point.name.clone(), point.taken);
+        replica.write(client, Record { point: Some(point), ..replica.record.clone() }).await?;
+        hold::at("replica-recorded").await;
+        point::delete_except(self.volumes, &[&self.disks[..], &self.copies].concat(), Some(&name)).await?;
+        Ok(Replicated { taken, pause })
+    }
+}
+
+/// Returns whether a replica must be left alone, because it runs or is being promoted.
+pub fn is_in_use(replica: &Replica) -> bool {
+    power::may_run(&replica.instance) || replica.record.promotion.is_some()
+}
