@@ -7,6 +7,7 @@ use crate::{
     instance::{id_of, operations::await_idle, power, project_of, temporary::is_temporary},
     observe::size,
     replication::Pause,
+    volumes::Boot,
 };
 use futures_util::future::{join_all, try_join_all};
 use jiff::Timestamp;
@@ -25,7 +26,7 @@ use stead_incus::{
 use stead_instance::{
     protection::Storage,
     unit::{
-        Unit, copies,
+        Unit, UnitError, copies,
         names::{self, MAX_NAME_BYTES, Role},
         point,
         schedule::{Schedule, backed_up},
@@ -212,10 +213,10 @@ async fn back_up_one(context: Context<'_>, step: &Step) -> Result<Done, BackupEr
     let (client, InstanceId { project, name }) = (context.client, &step.instance);
     let mut disks = Vec::new();
     let stored = async {
-        let (manifest, pause) = context.locked(copy(context, &step.instance, &mut disks)).await?;
+        let (manifest, boot, pause) = context.locked(copy(context, &step.instance, &mut disks)).await?;
         hold::at("backup-copied").await;
         let (taken, member) = (manifest.taken, manifest.member.clone());
-        let store = async { Ok(context.until_stopped(store(context, manifest, &disks)).await) };
+        let store = async { Ok(context.until_stopped(store(context, manifest, &disks, &boot)).await) };
         Ok::<_, BackupError>((while_online(client, &[&member], store).await??, taken, pause))
     };
     let stored = Box::pin(stored).await;
@@ -244,7 +245,7 @@ async fn copy(
     context: Context<'_>,
     id: &InstanceId,
     disks: &mut Vec<Disk>,
-) -> Result<(Manifest, Duration), BackupError> {
+) -> Result<(Manifest, Boot, Duration), BackupError> {
     let (client, all) = (context.client, instances(context).await?);
     let instance =
         all.iter().find(|i| id_of(i) == *id).ok_or_else(|| BackupError::NoInstance(id.to_string()))?;
@@ -272,11 +273,17 @@ async fn copy(
     let mut writers = Vec::from_iter(all.iter().filter(|i| id_of(i) != *id).filter(shares));
     writers.extend(point::needs_pause(&unit).then_some(instance));
     let manifest = Manifest::of(client, &storage, &unit, Timestamp::now()).await?;
-    Ok((manifest, point::paused(client, &writers, &requests).await?))
+    let boot = context.volumes().host(&instance.location).await?.boot().await?;
+    Ok((manifest, boot, point::paused(client, &writers, &requests).await?))
 }
 
-/// Exports `disks` to a new snapshot, and returns its ID.
-async fn store(context: Context<'_>, mut manifest: Manifest, disks: &[Disk]) -> Result<String, BackupError> {
+/// Exports `disks` to a new snapshot, and returns its ID. They are not synced, so their member must still be in `boot`.
+async fn store(
+    context: Context<'_>,
+    mut manifest: Manifest,
+    disks: &[Disk],
+    boot: &Boot,
+) -> Result<String, BackupError> {
     let mut upload = context.repository.upload(&context.source().await?, &file_of(&manifest.instance))?;
     // An export that is still being written would keep its disk from being deleted.
     let exports = join_all(disks.iter().map(|disk| context.client.export_disk(disk))).await;
@@ -304,6 +311,9 @@ async fn store(context: Context<'_>, mut manifest: Manifest, disks: &[Disk]) -> 
             )));
         }
         hold::at("backup-partly-sent").await;
+    }
+    if context.volumes().host(&manifest.member).await?.boot().await? != *boot {
+        return Err(UnitError::Restarted(manifest.member).into());
     }
     upload.write(&archive::END).await?;
     Ok(upload.finish().await?)

@@ -179,8 +179,8 @@ async fn import(
     let (client, own) = (context.client, Vec::from_iter(disks.iter().flatten().cloned()));
     let Disk { project, name, member, .. } = &own[0];
     let receiver = client.server_info().await?.environment.server_name.clone();
-    let host = context.volumes().host(member).await?;
-    let boot = host.boot().await?;
+    let (host, first) = (context.volumes().host(member).await?, context.volumes().host(&receiver).await?);
+    let boots = tokio::try_join!(host.boot(), first.boot())?;
     // No instance has this name, so only volumes and files can remain from an earlier import.
     copies::delete_disks(context.volumes(), &own, &Evidence::Unused).await?;
     if receiver != *member {
@@ -225,8 +225,9 @@ async fn import(
         let planned = Move::new(id_of(&imported), &imported.location, member);
         context.locked(async { mover.perform(&planned).await.map_err(BackupError::Refused) }).await?;
     }
-    if host.sync_disks(&own).await? != boot {
-        return Err(UnitError::Restarted(member.clone()).into());
+    let now = tokio::try_join!(host.sync_disks(&own), first.boot())?;
+    if now != boots {
+        return Err(UnitError::Restarted(if now.0 == boots.0 { receiver } else { member.clone() }).into());
     }
     Ok(client.instance(project, name).await?.value)
 }

@@ -2,7 +2,7 @@
 
 use super::{Client, Download, Operation, TRANSFER_TIMEOUT, parse_envelope, response_error};
 use crate::{
-    Envelope, Error, Request,
+    Dialect, Envelope, Error, Request, Scope,
     envelope::EnvelopeError,
     requests::{
         disks::{Disk, DiskSettings},
@@ -12,6 +12,7 @@ use crate::{
     types::{Config, Snapshot, Volume, VolumePut},
 };
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use tokio::sync::mpsc;
 
 impl Client {
@@ -41,13 +42,20 @@ impl Client {
             .await
     }
 
-    /// Lists a disk's snapshots, without the disk's name in theirs.
-    pub async fn disk_snapshots(&self, disk: &Disk) -> Result<Vec<Snapshot>, Error> {
-        let mut all: Vec<Snapshot> = self.list(&disk.snapshots()).await?;
-        for snapshot in &mut all {
-            snapshot.name = snapshot.name.rsplit('/').next().unwrap_or_default().to_owned();
+    /// Lists the names of a disk's snapshots.
+    pub async fn disk_snapshots(&self, disk: &Disk) -> Result<BTreeSet<String>, Error> {
+        // LXD 5.0 lists only the volume snapshots of the member that receives the request.
+        if disk.is_custom() && self.dialect() == Dialect::Lxd {
+            let (all, prefix) =
+                (self.volumes(&disk.pool, Scope::Project(&disk.project)).await?, format!("{}/", disk.name));
+            let own = all.iter().filter(|volume| volume.kind == "custom" && volume.location == disk.member);
+            return Ok(own
+                .filter_map(|volume| volume.name.strip_prefix(&prefix))
+                .map(str::to_owned)
+                .collect());
         }
-        Ok(all)
+        let all: Vec<Snapshot> = self.list(&disk.snapshots()).await?;
+        Ok(all.iter().filter_map(|snapshot| snapshot.name.rsplit('/').next()).map(str::to_owned).collect())
     }
 
     /// Copies a disk with its snapshots to another member, or with `refresh` updates an earlier copy. Nothing is synced.

@@ -202,7 +202,7 @@ impl<'a> Mover<'a> {
             self.send_volume(planned, disk, volume, route.is_sent_ahead && disk.driver == "btrfs").await?;
             if disk.driver == "dir" {
                 let snapshots = self.client.disk_snapshots(&copy).await?;
-                for snapshot in snapshots.iter().map(|snapshot| Some(snapshot.name.as_str())).chain([None]) {
+                for snapshot in snapshots.iter().map(|snapshot| Some(snapshot.as_str())).chain([None]) {
                     route.target.restore_metadata(&copy, (&route.source, disk), snapshot).await?;
                 }
             }

@@ -37,7 +37,7 @@ pub enum UnitError {
     /// The text continues a sentence about the instance.
     #[error("{0}")]
     Refused(String),
-    #[error("{0} restarted before it had synced the copy")]
+    #[error("{0} has restarted, which can damage an unsynced copy")]
     Restarted(String),
     #[error("{0} went offline")]
     Offline(String),

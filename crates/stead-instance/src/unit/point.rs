@@ -145,11 +145,11 @@ pub(crate) async fn delete_snapshots(
 ) -> Result<(), UnitError> {
     let client = volumes.client;
     let host = volumes.host(&disk.member).await.ok();
-    for snapshot in client.disk_snapshots(disk).await?.iter().filter(|snapshot| is_unwanted(&snapshot.name)) {
+    for snapshot in client.disk_snapshots(disk).await?.iter().filter(|snapshot| is_unwanted(snapshot)) {
         if let Some(host) = host.as_ref().filter(|_| disk.driver == "zfs") {
-            host.hold_snapshots(disk, &dataset(client, disk).await?, &snapshot.name, false).await?;
+            host.hold_snapshots(disk, &dataset(client, disk).await?, snapshot, false).await?;
         }
-        deletion::disk_snapshot(client, disk, &snapshot.name, &Evidence::Unused).await?;
+        deletion::disk_snapshot(client, disk, snapshot, &Evidence::Unused).await?;
     }
     if let Some(host) = host.filter(|_| has_directories(&disk.driver)) {
         for snapshot in

@@ -99,7 +99,7 @@ async fn roll_back(
     let (client, instance) = (volumes.client, &replica.instance);
     let (project, member) = (project_of(instance), instance.location.as_str());
     let mut disks = Vec::new();
-    for recorded in &point.layout.volumes {
+    for (index, recorded) in point.layout.volumes.iter().enumerate() {
         let disk = storage.volume(project, member, &recorded.pool, &recorded.name);
         let copy = disk.at(&names::volume_name(&promotion.replica, &disk.name), member);
         if client.custom_volume(&copy).await?.is_some() {
@@ -107,7 +107,7 @@ async fn roll_back(
             host.ensure_volume(&copy).await?;
             client.complete(&copy.rename(&disk.name)).await?;
         }
-        prepare(volumes, host, &copy.name, &disk, point).await?;
+        prepare(volumes, host, &copy.name, &disk, (point, index + 1)).await?;
         client.complete(&disk.restore_snapshot(&point.name)).await?;
         let schedule = recorded.config.get_key_value(copies::SCHEDULE);
         client
@@ -123,7 +123,7 @@ async fn roll_back(
         client.complete(&copy.rename(&root.name)).await?;
     }
     hold::at("promotion-renamed").await;
-    prepare(volumes, host, &promotion.replica, &root, point).await?;
+    prepare(volumes, host, &promotion.replica, &root, (point, 0)).await?;
     let existing = client.profiles(project).await?;
     let profiles = Vec::from_iter(
         point.profiles.iter().filter(|name| existing.iter().any(|p| p.name == **name)).cloned(),
@@ -154,11 +154,11 @@ async fn prepare(
     host: &Host<'_>,
     old: &str,
     disk: &Disk,
-    point: &Point,
+    (point, index): (&Point, usize),
 ) -> Result<(), UnitError> {
     host.follow_rename(old, disk, &dataset(volumes.client, disk).await?).await?;
     host.ensure_volume(disk).await?;
-    delete_after(volumes, disk, &point.name).await
+    delete_after(volumes, disk, point, index).await
 }
 
 /// Renames the copy that an interrupted move of the instance has left under the name of `disk`. It may be newer than the

@@ -4,6 +4,7 @@ use super::{Unit, UnitError, copies};
 use crate::{power, project_of};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use stead_core::{
     engine_names::InstanceId,
     format::{self, Format, Stored},
@@ -49,6 +50,8 @@ pub struct Point {
     pub profiles: Vec<String>,
     pub description: String,
     pub layout: Layout,
+    /// The user's snapshots that are older than the point: those of the root disk, and then those of each volume.
+    pub snapshots: Vec<BTreeSet<String>>,
 }
 
 /// The settings of a unit's disks. A refresh does not update them.
@@ -103,7 +106,7 @@ impl Layout {
 }
 
 impl Point {
-    pub(super) fn new(unit: &Unit) -> Self {
+    pub(super) fn new(unit: &Unit, snapshots: Vec<BTreeSet<String>>) -> Self {
         let taken = Timestamp::now();
         Self {
             name: super::point::name(taken),
@@ -113,7 +116,13 @@ impl Point {
             profiles: unit.instance.profiles.clone(),
             description: unit.instance.description.clone(),
             layout: Layout::of(unit),
+            snapshots,
         }
+    }
+
+    /// Returns whether the disk with this index had `snapshot` when the point was complete.
+    pub(super) fn includes(&self, disk: usize, snapshot: &str) -> bool {
+        snapshot == self.name || self.snapshots.get(disk).is_some_and(|names| names.contains(snapshot))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     hold,
     operations::await_idle,
     power, project_of,
-    volumes::{Host, UNIT_DRIVERS, Volumes, has_directories},
+    volumes::{Boot, Host, UNIT_DRIVERS, Volumes, has_directories},
 };
 use futures_util::future::{join_all, try_join_all};
 use jiff::{SignedDuration, Timestamp};
@@ -66,8 +66,7 @@ pub async fn can_refresh(volumes: Volumes<'_>, unit: &Unit, replica: &Replica) -
     let (client, host) = (volumes.client, volumes.host(&unit.root.member).await?);
     let has_base = async |disk: &Disk| -> Result<bool, UnitError> {
         let recorded = client.disk_snapshots(disk).await?;
-        let points =
-            Vec::from_iter(recorded.iter().map(|s| &s.name).filter(|name| name.starts_with(point::PREFIX)));
+        let points = Vec::from_iter(recorded.iter().filter(|name| name.starts_with(point::PREFIX)));
         Ok(points.contains(&&point.name)
             && match disk.driver.as_str() {
                 // A refresh in LXD 5.0 leaves a btrfs volume that can be neither refreshed nor deleted.
@@ -95,10 +94,12 @@ pub async fn refresh(
     let run = Run::new(volumes, unit, &replica.instance.name, &member).await?;
     let work = async {
         await_idle(client, project_of(&unit.instance), &replica.instance.name).await?;
-        let boot = run.target.boot().await?;
+        let boot = run.boots().await?;
         // The engine does not send a snapshot again that the replica lists, even if a power cut has damaged it.
         tokio::try_join!(
-            try_join_all(run.copies.iter().map(|disk| delete_after(volumes, disk, &base.name))),
+            try_join_all(
+                run.copies.iter().enumerate().map(|(index, disk)| delete_after(volumes, disk, &base, index))
+            ),
             point::delete_except(volumes, &run.disks, Some(&base.name)),
         )?;
         for disk in run.copies.iter().filter(|disk| disk.driver == "dir") {
@@ -128,7 +129,7 @@ pub async fn create(
     let (client, project) = (volumes.client, project_of(&unit.instance));
     let run = Run::new(volumes, unit, name, member).await?;
     let work = async {
-        let boot = run.target.boot().await?;
+        let boot = run.boots().await?;
         let record =
             Record { of: unit.root.name.clone(), unit: run.identify().await?, point: None, promotion: None };
         point::delete_except(volumes, &run.disks, None).await?;
@@ -149,19 +150,17 @@ pub async fn create(
     while_online(client, &[&unit.root.member, member], work).await
 }
 
-/// Deletes the snapshots of a replica's disk that it received after its point, and all other points.
-pub(super) async fn delete_after(volumes: Volumes<'_>, disk: &Disk, kept: &str) -> Result<(), UnitError> {
-    let all = volumes.client.disk_snapshots(disk).await?;
-    let created =
-        |name: &str| all.iter().find(|s| s.name == name).and_then(|s| s.created_at.parse::<Timestamp>().ok());
-    if !all.iter().any(|snapshot| snapshot.name == kept) {
-        return Err(UnitError::Refused(format!("the {disk} lacks its recovery point {kept}")));
+/// Deletes the snapshots that the disk of a replica with this index has received after `kept`, and all other points.
+pub(super) async fn delete_after(
+    volumes: Volumes<'_>,
+    disk: &Disk,
+    kept: &Point,
+    index: usize,
+) -> Result<(), UnitError> {
+    if !volumes.client.disk_snapshots(disk).await?.contains(&kept.name) {
+        return Err(UnitError::Refused(format!("the {disk} lacks its recovery point {}", kept.name)));
     }
-    let is_later = |name: &str| {
-        name != kept
-            && (name.starts_with(point::PREFIX) || created(name).is_none() || created(name) > created(kept))
-    };
-    point::delete_snapshots(volumes, disk, &is_later).await
+    point::delete_snapshots(volumes, disk, &|name| !kept.includes(index, name)).await
 }
 
 /// One replication.
@@ -188,6 +187,11 @@ impl<'a> Run<'a> {
         })
     }
 
+    /// Returns the boots of the source and the target.
+    async fn boots(&self) -> Result<[Boot; 2], UnitError> {
+        Ok(tokio::try_join!(self.source.boot(), self.target.boot())?.into())
+    }
+
     /// Returns the instance's [`UNIT`], after setting it if necessary.
     async fn identify(&self) -> Result<String, UnitError> {
         let Disk { project, name, .. } = &self.unit.root;
@@ -201,7 +205,10 @@ impl<'a> Run<'a> {
     }
 
     async fn take_point(&self) -> Result<(Point, Duration), UnitError> {
-        let point = Point::new(self.unit);
+        let mut older =
+            try_join_all(self.disks.iter().map(|disk| self.volumes.client.disk_snapshots(disk))).await?;
+        older.iter_mut().for_each(|names| names.retain(|name| !name.starts_with(point::PREFIX)));
+        let point = Point::new(self.unit, older);
         let pause = point::take(self.volumes.client, self.unit, &point.name).await?;
         hold::at("point-taken").await;
         Ok((point, pause))
@@ -218,45 +225,46 @@ impl<'a> Run<'a> {
     }
 
     /// Returns whether both members work, so that they do not explain an error.
-    async fn is_up(&self, boot: &crate::volumes::Boot) -> bool {
+    async fn is_up(&self, boot: &[Boot; 2]) -> bool {
         let client = self.volumes.client;
         client.member_server(&self.source.member.0).await.is_ok()
             && client.member_server(&self.target.member.0).await.is_ok()
-            && self.target.boot().await.is_ok_and(|now| now == *boot)
+            && self.boots().await.is_ok_and(|now| now == *boot)
     }
 
     /// Makes the received point durable, records it, and deletes the older ones.
     async fn commit(
         &self,
         replica: &mut Replica,
-        boot: &crate::volumes::Boot,
+        boot: &[Boot; 2],
         point: Point,
         pause: Duration,
     ) -> Result<Replicated, UnitError> {
         let client = self.volumes.client;
         hold::at("replica-sent").await;
-        let base = replica.record.point.as_ref().map(|base| base.name.as_str());
-        let finish = async |(disk, copy): (&Disk, &Disk)| -> Result<(), UnitError> {
+        let base = replica.record.point.as_ref();
+        let finish = async |(index, (disk, copy)): (usize, (&Disk, &Disk))| -> Result<(), UnitError> {
             let received = client.disk_snapshots(copy).await?;
             let is_stored = !has_directories(&copy.driver)
                 || self.target.stored_snapshots(copy).await?.iter().any(|s| s.name == point.name);
-            if !is_stored || !received.iter().any(|snapshot| snapshot.name == point.name) {
+            if !is_stored || !received.contains(&point.name) {
                 return Err(UnitError::Refused(format!("the {copy} did not receive the recovery point")));
             }
-            // The engines list snapshots from the oldest to the newest.
-            let known =
-                received.iter().position(|snapshot| Some(&*snapshot.name) == base).map_or(0, |at| at + 1);
-            for snapshot in &received[known..] {
-                self.target.restore_metadata(copy, (&self.source, disk), Some(&snapshot.name)).await?;
+            for snapshot in
+                received.iter().filter(|name| !base.is_some_and(|base| base.includes(index, name)))
+            {
+                self.target.restore_metadata(copy, (&self.source, disk), Some(snapshot)).await?;
             }
             if copy.driver == "zfs" {
                 self.target.hold_snapshots(copy, &dataset(client, copy).await?, &point.name, true).await?;
             }
             Ok(())
         };
-        try_join_all(self.disks.iter().zip(&self.copies).map(finish)).await?;
-        if self.target.sync_disks(&self.copies).await? != *boot {
-            return Err(UnitError::Restarted(self.target.member.0.clone()));
+        try_join_all(self.disks.iter().zip(&self.copies).enumerate().map(finish)).await?;
+        // A power cut of the source can have damaged the point before it was sent.
+        let now = tokio::try_join!(self.source.boot(), self.target.sync_disks(&self.copies))?;
+        for (host, is_same) in [(&self.source, now.0 == boot[0]), (&self.target, now.1 == boot[1])] {
+            is_same.ok_or_else(|| UnitError::Restarted(host.member.0.clone()))?;
         }
         hold::at("replica-synced").await;
         let (name, taken) = (point.name.clone(), point.taken);

@@ -60,6 +60,16 @@ impl<'a> Running<'a> {
         })
     }
 
+    /// Like [`Self::held_at`], while the members `off` have no power. A cluster that has just regained its quorum can fail a run.
+    pub fn held_at_without(lab: &'a Lab, arguments: &[&str], step: &str, off: &[&str]) -> Self {
+        stead_testkit::wait::wait_for_value(RECOVERY_TIMEOUT / 3, "the command reaches the step", || {
+            lab.await_members(off);
+            let mut running = Self::start(lab, arguments, Some(step));
+            let reached = running.directory.path().join(format!("{step}.reached"));
+            running.poll(Duration::from_millis(20), || reached.exists()).then_some(running)
+        })
+    }
+
     /// Runs a command that moves `guest` until the engine has reached `step`.
     pub fn held_in_engine(lab: &'a Lab, arguments: &[&str], guest: &Guest<'_>, step: EngineStep) -> Self {
         let source_volume = lab.path_on(SOURCE, &guest.volume());
@@ -142,6 +152,12 @@ impl<'a> Running<'a> {
         within(RECOVERY_TIMEOUT, "the command ends", || self.child.try_wait().unwrap().is_some());
         self.lab.await_members(off);
         self.child.wait().unwrap().success()
+    }
+
+    /// Like [`Self::inject`], but the command never continues, so that a rerun meets the later steps.
+    pub fn kill_and_inject(mut self, fault: Fault, off: &[&str]) {
+        self.child.kill().unwrap();
+        self.inject(fault, off);
     }
 
     fn release(&mut self) {

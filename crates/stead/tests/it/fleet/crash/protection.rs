@@ -66,6 +66,11 @@ fn fails_over_and_back(lab: &Lab, units: &[Unit<'_>]) {
         |unit: &Unit<'_>, name: &str| unit.sh(name, "cat /srv/generation").trim().parse::<u32>().unwrap();
     assert_eq!(Vec::from_iter(units.iter().map(|unit| read(unit, unit.name()))), recorded);
     assert_eq!(settings(), before);
+    assert!(units.iter().all(|unit| unit.volumes().contains(&format!(
+        "{}-data/own@{}",
+        unit.name(),
+        unit.member()
+    ))));
     let written = Vec::from_iter(units.iter().map(Unit::write));
     lab.f.w.ok(&["heal", lab.f.name, SOURCE]);
     within(RECOVERY_TIMEOUT, "the member is back", || lab.f.member_status(SOURCE) == "Online");

@@ -1,4 +1,6 @@
 //! The steps of a move with volumes, a replication, a promotion, a backup and a restore, on btrfs and on `dir`.
+//!
+//! Except for moves, one cell takes the same unit through all steps, so each attempt begins with what the previous one has left.
 
 use super::{
     super::client::run,
@@ -8,6 +10,7 @@ use super::{
     moves::drain,
     unit::Unit,
 };
+use stead_instance::unit::record::Replica;
 use stead_testkit::{stead_test, wait::within};
 
 const MOVE: [&str; 4] =
@@ -40,23 +43,30 @@ fn finish(lab: &Lab) {
     lab.sync_members();
 }
 
-/// Runs a cell for each step and fault.
-fn rows(name: &'static str, steps: &[&str], faults: &[Fault], cell: impl Fn(&Lab, &str, Fault)) {
+const EACH_SIDE: [Fault; 3] = [Fault::KillCommand, Fault::CutSource, Fault::CutTarget];
+
+/// Runs a cell for each fault, with a new unit in `pool`.
+fn cells(name: &'static str, pool: &'static str, faults: &[Fault], cell: impl Fn(&Lab, &Unit<'_>, Fault)) {
     let mut matrix = Matrix::new(|| Lab::up(name, "incus-node"));
-    for (step, fault) in steps.iter().flat_map(|step| faults.iter().map(move |fault| (step, *fault))) {
-        matrix.cell(&format!("{step}, {fault:?}"), |lab| {
-            cell(lab, step, fault);
+    for fault in faults {
+        matrix.cell(&format!("{fault:?}"), |lab| {
+            cell(lab, &Unit::start(lab, pool), *fault);
             finish(lab);
         });
     }
     matrix.end();
 }
 
-const EACH_SIDE: [Fault; 3] = [Fault::KillCommand, Fault::CutSource, Fault::CutTarget];
+fn delete(lab: &Lab, unit: &Unit<'_>) {
+    lab.f.delete(unit.name());
+    run(&lab.f, &format!("storage volume delete {} {}-data --target {SOURCE}", unit.guest.pool, unit.name()));
+    lab.sync(SOURCE);
+}
 
 #[stead_test(engine, long)]
 fn steps_of_a_move_with_volumes() {
-    rows("cr-cargo", &MOVE, &EACH_SIDE, |lab, step, fault| {
+    let mut matrix = Matrix::new(|| Lab::up("cr-cargo", "incus-node"));
+    let cell = |lab: &Lab, step: &str, fault: Fault| {
         let units = [BTRFS, DIR].map(|pool| Unit::start(lab, pool));
         units
             .iter()
@@ -73,84 +83,92 @@ fn steps_of_a_move_with_volumes() {
             assert_eq!((unit.member(), unit.generation()), (TARGET.to_owned(), written));
             unit.assert_in_one_place(&MEMBERS);
         }
-    });
+        finish(lab);
+    };
+    for (step, fault) in MOVE.into_iter().flat_map(|step| EACH_SIDE.map(|fault| (step, fault))) {
+        matrix.cell(&format!("{step}, {fault:?}"), |lab| cell(lab, step, fault));
+    }
+    matrix.end();
 }
 
-/// Promotes the replica as it is, without another replication.
-fn promote(lab: &Lab, unit: &Unit<'_>) -> u32 {
-    let name = unit.name();
-    let replica = lab.fleet_ok(&["replicate", name, "--dry-run", "--json"]);
-    let own = lab
-        .f
-        .instances()
-        .into_iter()
-        .filter(|i| i.config.get("user.stead.replica-of").is_some_and(|r| r.contains("taken")));
-    let own = own.last().unwrap_or_else(|| panic!("no replica has a recovery point: {replica}"));
-    lab.f.delete(name);
-    run(&lab.f, &format!("storage volume delete {} {name}-data --target {SOURCE}", unit.guest.pool));
-    lab.fleet_ok(&["repair", "--put-back", &format!("{TARGET}:{}", own.name)]);
-    run(&lab.f, &format!("start {name}"));
-    run(&lab.f, &format!("config unset {name} user.stead.replica"));
-    lab.fleet_ok(&["replicate"]);
-    unit.generation()
+/// Returns the replica with the newest recovery point, and the generation of that point on its disks, which must be whole.
+fn recorded(lab: &Lab, unit: &Unit<'_>) -> (String, u32) {
+    let replicas = Replica::list(&lab.f.instances()).unwrap();
+    let (replica, point) =
+        Replica::newest(&replicas, &unit.guest.instance().unwrap()).expect("a recovery point");
+    let (copy, pool) =
+        (&replica.instance.name, format!("{}/storage-pools/{}", lab.engine_dir(), unit.guest.pool));
+    let script = format!(
+        "cd {pool}/custom-snapshots/default_{copy}.{}-data/{point}; md5sum -c --quiet sums; test link -ef data
+         cmp generation {pool}/containers-snapshots/{copy}/{point}/rootfs/root/generation; cat generation",
+        unit.name(),
+        point = point.name
+    );
+    (copy.clone(), lab.sh(TARGET, &script).trim().parse().unwrap())
 }
 
-fn replication_rows(name: &'static str, pool: &'static str) {
-    rows(name, &REPLICATION, &EACH_SIDE, |lab, step, fault| {
-        let unit = Unit::start(lab, pool);
-        lab.fleet_ok(&["replicate"]);
-        let written = unit.write();
+fn replication_cells(name: &'static str, pool: &'static str) {
+    cells(name, pool, &EACH_SIDE, |lab, unit, fault| {
         let replicate = ["replicate", unit.name()];
-        let is_done = Running::held_at(lab, &replicate, step, 1).inject(fault, &[]);
-        // After a kill, the next run must continue. After a power cut, the replica must have what its record promises.
-        if fault == Fault::KillCommand {
-            lab.rerun(|| lab.f.run_fleet(&replicate));
+        lab.fleet_ok(&replicate);
+        // The recorded point is then the latest one, and the last attempt has left something newer.
+        for step in REPLICATION.into_iter().rev() {
+            println!("--- {step}");
+            let before = recorded(lab, unit).1;
+            let written = unit.write();
+            let is_done = Running::held_at(lab, &replicate, step, 1).inject(fault, &[]);
+            let is_recorded = is_done || step == "replica-recorded";
+            let now = recorded(lab, unit).1;
+            assert!(
+                now == written || !is_recorded && now == before,
+                "{step}: the replica has generation {now}"
+            );
+            if step == "point-paused" {
+                lab.rerun(|| lab.f.run_fleet(&["rebalance"]));
+            }
+            await_start(unit);
+            assert_eq!(unit.generation(), written);
         }
-        let is_recorded = is_done || fault == Fault::KillCommand || step == "replica-recorded";
-        lab.rerun(|| lab.f.run_fleet(&["rebalance"]));
-        await_start(&unit);
-        assert_eq!(unit.generation(), written);
-        let promoted = promote(lab, &unit);
-        assert!(
-            promoted == written || !is_recorded && promoted == 1,
-            "the replica has generation {promoted}"
-        );
+        let (replica, generation) = recorded(lab, unit);
+        delete(lab, unit);
+        lab.fleet_ok(&["repair", "--put-back", &format!("{TARGET}:{replica}")]);
+        run(&lab.f, &format!("start {}", unit.name()));
+        assert_eq!(unit.generation(), generation);
+        run(&lab.f, &format!("config unset {} user.stead.replica", unit.name()));
+        lab.fleet_ok(&["replicate"]);
     });
 }
 
 #[stead_test(engine, long)]
 fn steps_of_a_replication_on_btrfs() {
-    replication_rows("cr-rep-btrfs", BTRFS);
+    replication_cells("cr-rep-btrfs", BTRFS);
 }
 
 #[stead_test(engine, long)]
 fn steps_of_a_replication_on_dir() {
-    replication_rows("cr-rep-dir", DIR);
+    replication_cells("cr-rep-dir", DIR);
 }
 
-fn promotion_rows(name: &'static str, pool: &'static str) {
+fn promotion_cells(name: &'static str, pool: &'static str) {
     // The source has no power already, until it returns for the last step.
-    let steps = [&PROMOTION[..], &["diverged-renamed"]].concat();
-    rows(name, &steps, &[Fault::KillCommand, Fault::CutTarget], |lab, step, fault| {
-        let unit = Unit::start(lab, pool);
+    cells(name, pool, &[Fault::KillCommand, Fault::CutTarget], |lab, unit, fault| {
         lab.fleet_ok(&["replicate"]);
         let lost = unit.write();
         lab.f.cut_power(SOURCE);
         lab.await_offline(SOURCE);
         let failover = ["failover", SOURCE, "--fence", "true"];
-        if PROMOTION.contains(&step) {
-            Running::held_at(lab, &failover, step, 1).inject(fault, &[SOURCE]);
+        for step in PROMOTION {
+            println!("--- {step}");
+            Running::held_at_without(lab, &failover, step, &[SOURCE]).kill_and_inject(fault, &[SOURCE]);
         }
         lab.rerun(|| lab.f.run_fleet(&failover));
-        await_start(&unit);
+        await_start(unit);
         assert_eq!(unit.generation(), 1);
         let written = unit.write();
         lab.f.w.ok(&["node", "start", name, SOURCE]);
         lab.await_members(&[]);
-        if !PROMOTION.contains(&step) {
-            let fault = if fault == Fault::CutTarget { Fault::CutSource } else { fault };
-            Running::held_at(lab, &["restore", SOURCE], step, 1).inject(fault, &[]);
-        }
+        let fault = if fault == Fault::CutTarget { Fault::CutSource } else { fault };
+        Running::held_at(lab, &["restore", SOURCE], "diverged-renamed", 1).kill_and_inject(fault, &[]);
         lab.rerun(|| lab.f.run_fleet(&["restore", SOURCE]));
         assert_eq!((unit.member(), unit.generation()), (SOURCE.to_owned(), written));
         let diverged = format!("stead-diverged-1-{}", unit.name());
@@ -161,56 +179,50 @@ fn promotion_rows(name: &'static str, pool: &'static str) {
         );
         assert_eq!(lab.sh(SOURCE, &format!("cat {volume}/generation")).trim(), lost.to_string());
         lab.fleet_ok(&["repair", "--discard", &format!("{SOURCE}:{diverged}")]);
-        lab.fleet_ok(&["replicate"]);
+        run(&lab.f, &format!("config unset {} user.stead.replica", unit.name()));
     });
 }
 
 #[stead_test(engine, long)]
 fn steps_of_a_promotion_on_btrfs() {
-    promotion_rows("cr-pro-btrfs", BTRFS);
+    promotion_cells("cr-pro-btrfs", BTRFS);
 }
 
 #[stead_test(engine, long)]
 fn steps_of_a_promotion_on_dir() {
-    promotion_rows("cr-pro-dir", DIR);
+    promotion_cells("cr-pro-dir", DIR);
 }
 
-fn backup_rows(name: &'static str, pool: &'static str) {
-    let steps = [&BACKUP[..], &RESTORE, &["trial-started"]].concat();
-    rows(name, &steps, &[Fault::KillCommand, Fault::CutSource], |lab, step, fault| {
-        let unit = Unit::start(lab, pool);
+fn backup_cells(name: &'static str, pool: &'static str) {
+    cells(name, pool, &[Fault::KillCommand, Fault::CutSource], |lab, unit, fault| {
         let (name, repository) = (unit.name(), lab.repository());
+        let repository = repository.each_ref().map(String::as_str);
         run(&lab.f, &format!("config unset {name} user.stead.replica"));
-        let interrupt = |command: &[&str], steps: &[&str]| {
-            let command = [command, &repository.each_ref().map(String::as_str)].concat();
-            let is_done =
-                steps.contains(&step) && Running::held_at(lab, &command, step, 1).inject(fault, &[]);
+        let _ = std::fs::remove_dir_all(repository[1]);
+        let backup = [&["backup-instances", name, "--init"][..], &repository].concat();
+        let sum = unit.sh(name, "busybox md5sum </srv/data");
+        for step in BACKUP {
+            println!("--- {step}");
+            let before = if step == BACKUP[0] { 0 } else { lab.snapshot_count() };
+            Running::held_at(lab, &backup, step, 1).inject(fault, &[]);
             // A snapshot that exists is complete.
-            if BACKUP.contains(&step) && lab.snapshot_count() > 0 {
-                lab.restic(&format!(
-                    "dump --no-lock latest /default.{name}.tar | tar -t | grep volume-1.tar"
-                ));
-                assert_eq!(
-                    lab.restic(&format!(
-                        "dump --no-lock latest /default.{name}.tar | tail -c 2048 | tr -d '\\0'"
-                    )),
-                    ""
-                );
+            if lab.snapshot_count() > before {
+                let dump = format!("dump --no-lock latest /default.{name}.tar | tar -xO volume-1.tar");
+                let unpack = "rm -rf backup; tar -x; md5sum <backup/volume/data";
+                assert_eq!(lab.restic(&format!("{dump} | ({unpack})")), sum, "{step}");
             }
-            if !is_done {
-                lab.rerun(|| lab.f.run_fleet(&command));
-            }
-        };
-        let _ = std::fs::remove_dir_all(&repository[1]);
-        interrupt(&["backup-instances", name, "--init"], &BACKUP);
-        await_start(&unit);
-        if step == "trial-started" {
-            interrupt(&["restore-instances", name, "--trial", "--to", SOURCE], &[step]);
         }
-        lab.f.delete(name);
-        run(&lab.f, &format!("storage volume delete {pool} {name}-data --target {SOURCE}"));
-        lab.sync(SOURCE);
-        interrupt(&["restore-instances", "--all", "--to", SOURCE], &RESTORE);
+        lab.rerun(|| lab.f.run_fleet(&backup));
+        await_start(unit);
+        let trial = [&["restore-instances", name, "--trial", "--to", SOURCE][..], &repository].concat();
+        Running::held_at(lab, &trial, "trial-started", 1).inject(fault, &[]);
+        delete(lab, unit);
+        let restore = [&["restore-instances", "--all", "--to", SOURCE][..], &repository].concat();
+        for step in RESTORE {
+            println!("--- {step}");
+            Running::held_at(lab, &restore, step, 1).kill_and_inject(fault, &[]);
+        }
+        lab.rerun(|| lab.f.run_fleet(&restore));
         run(&lab.f, &format!("start {name}"));
         assert_eq!((unit.generation(), lab.f.instances().len()), (1, 1));
     });
@@ -218,10 +230,10 @@ fn backup_rows(name: &'static str, pool: &'static str) {
 
 #[stead_test(engine, long, programs("restic"))]
 fn steps_of_a_backup_and_a_restore_on_btrfs() {
-    backup_rows("cr-bak-btrfs", BTRFS);
+    backup_cells("cr-bak-btrfs", BTRFS);
 }
 
 #[stead_test(engine, long, programs("restic"))]
 fn steps_of_a_backup_and_a_restore_on_dir() {
-    backup_rows("cr-bak-dir", DIR);
+    backup_cells("cr-bak-dir", DIR);
 }
