@@ -59,8 +59,11 @@ pub const REPLICA_OF: &str = "user.stead.replica-of";
 pub const DIVERGED: &str = "user.stead.diverged";
 /// Written by Stead on a promoted replica, to record the member to which a failback moves it.
 pub const HOME: &str = "user.stead.home";
-/// Written by Stead to record the time of the instance's last complete backup.
+/// Written by Stead to record the time of the instance's last complete backup, and the name that the backup has.
 pub const BACKED_UP: &str = "user.stead.backed-up";
+/// Written by Stead while a backup has a temporary copy of the instance, as `MEMBER:COPY`. The name alone does not show that
+/// a copy is Stead's, because an export that the user imports has the same name.
+pub const BACKUP_COPY: &str = "user.stead.backup-copy";
 /// Written by Stead on an imported backup, until it has the names and settings of its instance.
 pub const IMPORTING: &str = "user.stead.importing";
 /// Written by Stead while it has paused the instance for a recovery point.

@@ -36,6 +36,16 @@ fn instance_of(snapshot: &Snapshot) -> Option<InstanceId> {
 }
 
 impl Selection {
+    /// Returns the instances that only other clusters have backed up, each with such a cluster, if all were asked for.
+    pub(super) fn left_out(&self, all: &[Snapshot], chosen: &[Stored]) -> BTreeMap<InstanceId, String> {
+        let found =
+            all.iter().filter_map(|snapshot| Some((instance_of(snapshot)?, snapshot.hostname.clone())));
+        let is_other = |(id, source): &(InstanceId, String)| {
+            chosen.iter().all(|it| it.instance != *id && it.source != *source)
+        };
+        found.filter(|_| self.names.is_empty() && self.source.is_none()).filter(is_other).collect()
+    }
+
     /// Returns the newest backup of each instance. They are from the cluster `own` if it has made any.
     pub(super) fn choose(&self, mut all: Vec<Snapshot>, own: &str) -> Result<Vec<Stored>, BackupError> {
         let is_wanted =

@@ -4,10 +4,10 @@ use super::{BackupError, Context, Retention, archive, catalog::file_of, manifest
 use crate::{
     deletion::Evidence,
     hold,
-    instance::{id_of, operations::await_idle, power, project_of, temporary::is_temporary},
+    instance::{id_of, operations::await_idle, power, project_of, temporary::is_temporary, units},
     observe::size,
     replication::Pause,
-    volumes::Boot,
+    volumes::{Boot, UNIT_DRIVERS},
 };
 use futures_util::future::{join_all, try_join_all};
 use jiff::Timestamp;
@@ -15,7 +15,7 @@ use serde::Serialize;
 use std::time::Duration;
 use stead_core::{
     format,
-    instance::{BACKED_UP, IDENTITY, REPLICA_OF, UNPROVEN},
+    instance::{BACKED_UP, BACKUP_COPY, IDENTITY, PAUSED, REPLICA_OF, UNIT, UNPROVEN},
 };
 use stead_incus::{
     Scope,
@@ -26,10 +26,10 @@ use stead_incus::{
 use stead_instance::{
     protection::Storage,
     unit::{
-        Unit, UnitError, copies,
+        Unit, UnitError, copies, dataset,
         names::{self, MAX_NAME_BYTES, Role},
         point,
-        schedule::{Schedule, backed_up},
+        schedule::{Schedule, backed_up, backup_mark},
         while_online,
     },
 };
@@ -68,8 +68,8 @@ pub struct Done {
 pub struct Report {
     pub done: Vec<Done>,
     pub failed: Vec<(InstanceId, String)>,
-    /// The result of deleting older backups.
-    pub retention: Result<(), BackupError>,
+    /// The number of older backups that were deleted.
+    pub retention: Result<usize, BackupError>,
 }
 
 /// Plans the backups of the instances `names`, of all instances, or else of those that are due.
@@ -124,13 +124,29 @@ async fn fetch(context: Context<'_>, instance: &Instance) -> Result<(Storage, Un
     obstacle(instance).map_or(Ok(()), |reason| Err(BackupError::Refused(reason)))?;
     let storage = Storage::fetch(context.client, project_of(instance)).await?;
     let unit = Unit::fetch(context.client, &storage, instance).await?;
-    Ok((storage, unit))
+    let lost = context.volumes().host(&instance.location).await?.copy_obstacle(&unit.disks()).await?;
+    storage
+        .restriction(instance)
+        .or(lost)
+        .map_or(Ok((storage, unit)), |reason| Err(BackupError::Refused(reason)))
+}
+
+/// Returns the size of a disk's export, as far as it is known.
+async fn export_size(context: Context<'_>, disk: &Disk) -> Result<Option<u64>, BackupError> {
+    if UNIT_DRIVERS.contains(&disk.driver.as_str()) {
+        let (host, dataset) =
+            (context.volumes().host(&disk.member).await?, dataset(context.client, disk).await?);
+        if let Some(bytes) = host.apparent_size((disk, &dataset)).await? {
+            return Ok(Some(bytes));
+        }
+    }
+    Ok(size::of_disk(context.volumes(), disk, false).await?)
 }
 
 async fn step(context: Context<'_>, instance: &Instance) -> Result<Step, BackupError> {
     let (_, unit) = fetch(context, instance).await?;
     let (disks, member) = (unit.disks(), &instance.location);
-    let sizes = try_join_all(disks.iter().map(|disk| size::of_disk(context.volumes(), disk, false))).await?;
+    let sizes = try_join_all(disks.iter().map(|disk| export_size(context, disk))).await?;
     let of_disks = |counts: &dyn Fn(&Disk) -> bool| -> u64 {
         disks.iter().zip(&sizes).filter(|(disk, _)| counts(disk)).filter_map(|(_, size)| *size).sum()
     };
@@ -193,7 +209,8 @@ pub async fn back_up(
     }
     let files = Vec::from_iter(done.iter().map(|backup| file_of(&backup.step.instance)));
     let forget = async { Ok(context.repository.forget(&context.source().await?, &files, keep).await?) };
-    Ok(Report { done, failed, retention: context.until_stopped(forget).await })
+    let has_work = !files.is_empty() && keep != Retention::default();
+    Ok(Report { done, failed, retention: if has_work { context.until_stopped(forget).await } else { Ok(0) } })
 }
 
 /// Resumes the instances that an interrupted run has left paused, and deletes its copies.
@@ -202,11 +219,54 @@ async fn clean_up(context: Context<'_>) -> Result<(), BackupError> {
     if all.iter().any(point::is_paused) {
         context.locked(async { Ok(point::resume_all(context.client).await?) }).await?;
     }
-    for copy in all.iter().filter(|i| names::has_role(&i.name, Role::Backup) && !power::may_run(i)) {
-        await_idle(context.client, project_of(copy), &copy.name).await?;
-        Box::pin(copies::delete(context.volumes(), copy, &Evidence::Unused)).await?;
+    for original in all.iter().filter(|i| !names::is_auxiliary(&i.name)) {
+        let recorded = original.config.get(BACKUP_COPY).and_then(|copy| copy.split_once(':'));
+        let Some((member, name)) = recorded.filter(|(_, name)| names::has_role(name, Role::Backup)) else {
+            continue;
+        };
+        let (client, project) = (context.client, project_of(original));
+        if client.members().await?.iter().any(|it| it.server_name == member && it.status == "Offline") {
+            continue;
+        }
+        await_idle(client, project, name).await?;
+        match client.instance(project, name).await {
+            Ok(copy) if power::may_run(&copy.value) => continue,
+            Ok(copy) => Box::pin(copies::delete(context.volumes(), &copy.value, &Evidence::Unused)).await?,
+            Err(error) if error.is_not_found() => {
+                let left = copies::volumes_of(
+                    client,
+                    &Storage::fetch(client, project).await?,
+                    (project, name),
+                    member,
+                )
+                .await?;
+                copies::delete_disks(context.volumes(), &left, &Evidence::Unused).await?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        record_copy(context, &id_of(original), String::new()).await?;
     }
     Ok(())
+}
+
+/// An empty text removes the record.
+async fn record_copy(context: Context<'_>, id: &InstanceId, copy: String) -> Result<(), BackupError> {
+    let record = Config::from([(BACKUP_COPY.to_owned(), copy)]);
+    Ok(context.client.patch_instance(&id.project, &id.name, &record, &Devices::new()).await?)
+}
+
+/// Returns the disks of a new copy. Its name is that of no instance and no volume.
+async fn free_disks(context: Context<'_>, unit: &Unit, all: &[Instance]) -> Result<Vec<Disk>, BackupError> {
+    let (Disk { project, name, member, .. }, mut taken) = (&unit.root, Vec::new());
+    loop {
+        let copy = Role::Backup.free_name(project, name, all.iter().chain(&taken));
+        let disks = unit.disks_of_copy(&copy, member);
+        let existing = try_join_all(disks[1..].iter().map(|disk| context.client.custom_volume(disk))).await?;
+        if existing.iter().all(Option::is_none) {
+            return Ok(disks);
+        }
+        taken.push(Instance { name: copy, project: project.clone(), ..Instance::default() });
+    }
 }
 
 async fn back_up_one(context: Context<'_>, step: &Step) -> Result<Done, BackupError> {
@@ -223,7 +283,7 @@ async fn back_up_one(context: Context<'_>, step: &Step) -> Result<Done, BackupEr
     if let Ok((_, taken, _)) = &stored {
         hold::at("backup-stored").await;
         // If the instance has just moved or left, the next run only makes one backup more.
-        let mark = Config::from([(BACKED_UP.to_owned(), taken.strftime("%FT%TZ").to_string())]);
+        let mark = Config::from([backup_mark(&step.instance, *taken)]);
         let _ = client.patch_instance(project, name, &mark, &Devices::new()).await;
     }
     if let Some(root) = disks.first() {
@@ -232,8 +292,12 @@ async fn back_up_one(context: Context<'_>, step: &Step) -> Result<Done, BackupEr
             copies::delete_disks(context.volumes(), &[&disks[1..], &disks[..1]].concat(), &Evidence::Unused)
                 .await
         };
-        if let Err(error) = while_online(client, &[&root.member], delete).await {
-            (context.emit)(format!("warning: the next backup deletes {}: {}", root.name, chain(&error)));
+        match while_online(client, &[&root.member], delete).await {
+            // If this fails, the next run finds no copy, and removes the record.
+            Ok(()) => drop(record_copy(context, &step.instance, String::new()).await),
+            Err(error) => {
+                (context.emit)(format!("warning: the next backup deletes {}: {}", root.name, chain(&error)))
+            }
         }
     }
     let (snapshot, taken, pause) = stored?;
@@ -250,12 +314,16 @@ async fn copy(
     let instance =
         all.iter().find(|i| id_of(i) == *id).ok_or_else(|| BackupError::NoInstance(id.to_string()))?;
     let (storage, unit) = fetch(context, instance).await?;
-    *disks = unit.disks_of_copy(&Role::Backup.free_name(&id.project, &id.name, &all), &instance.location);
-    // No instance has this name, so only volumes and files can remain from an earlier copy.
+    *disks = free_disks(context, &unit, &all).await?;
+    record_copy(context, id, format!("{}:{}", instance.location, disks[0].name)).await?;
+    // Only files can remain from an earlier copy with this name.
     copies::delete_disks(context.volumes(), &[&disks[1..], &disks[..1]].concat(), &Evidence::Unused).await?;
     let mut settings = copies::settings(&unit);
     // A copy inherits what its request does not override.
     settings[0].config.extend(copies::inert());
+    settings[0]
+        .config
+        .extend([BACKED_UP, BACKUP_COPY, PAUSED, UNIT].map(|key| (key.to_owned(), String::new())));
     settings[0].config.extend(
         instance
             .config
@@ -277,6 +345,39 @@ async fn copy(
     Ok((manifest, boot, point::paused(client, &writers, &requests).await?))
 }
 
+/// Makes sure that the exports of the copy `disks` can be restored, and records what they do not restore.
+async fn prepare_export(
+    context: Context<'_>,
+    manifest: &mut Manifest,
+    disks: &[Disk],
+) -> Result<(), BackupError> {
+    let host = context.volumes().host(&manifest.member).await?;
+    if try_join_all(disks.iter().map(|disk| host.has_ambiguous_links(disk))).await?.contains(&true) {
+        return Err(BackupError::Refused(
+            "it has hard links in several btrfs subvolumes, which the engine's export would mix up; a replica keeps them".into(),
+        ));
+    }
+    for (disk, volume) in disks[1..].iter().zip(&mut manifest.volumes) {
+        if !UNIT_DRIVERS.contains(&disk.driver.as_str()) {
+            continue;
+        }
+        let dataset = dataset(context.client, disk).await?;
+        volume.mode = host.top_mode((disk, &dataset)).await?;
+        // An import applies the quota first, and then fills the holes of sparse files.
+        if let Some(quota) = volume.config.get("size").and_then(|size| units::bytes(size))
+            && context.client.custom_volume(disk).await?.is_some_and(|copy| copy.content_type == "filesystem")
+            && let Some(needed) = host.apparent_size((disk, &dataset)).await?.map(|bytes| bytes + bytes / 8)
+            && needed > quota
+        {
+            context
+                .client
+                .change_volume(disk, |config| drop(config.insert("size".into(), needed.to_string())))
+                .await?;
+        }
+    }
+    Ok(())
+}
+
 /// Exports `disks` to a new snapshot, and returns its ID. They are not synced, so their member must still be in `boot`.
 async fn store(
     context: Context<'_>,
@@ -284,7 +385,9 @@ async fn store(
     disks: &[Disk],
     boot: &Boot,
 ) -> Result<String, BackupError> {
-    let mut upload = context.repository.upload(&context.source().await?, &file_of(&manifest.instance))?;
+    Box::pin(prepare_export(context, &mut manifest, disks)).await?;
+    let mut upload =
+        context.repository.upload(&context.source().await?, &file_of(&manifest.instance), manifest.taken)?;
     // An export that is still being written would keep its disk from being deleted.
     let exports = join_all(disks.iter().map(|disk| context.client.export_disk(disk))).await;
     let exports = exports.into_iter().collect::<Result<Vec<_>, _>>()?;

@@ -2,7 +2,7 @@
 
 use super::{
     BackupError, Context, Restoration, archive,
-    manifest::{Manifest, Settings},
+    manifest::{Manifest, Settings, Volume},
     restic::Download,
 };
 use crate::{
@@ -28,9 +28,10 @@ use stead_instance::{
     protection::Storage,
     service,
     unit::{
-        UnitError, copies,
+        UnitError, copies, dataset,
         names::{self, Role},
     },
+    volumes::UNIT_DRIVERS,
 };
 use stead_os::chain;
 use stead_placement::snapshot::InstanceId;
@@ -103,7 +104,7 @@ pub(super) async fn apply(
     let disks = Vec::from_iter(std::iter::once(Some(root)).chain(volumes));
     let own = Vec::from_iter(disks.iter().flatten().cloned());
     let work = async {
-        let imported = Box::pin(import(context, &disks, download)).await?;
+        let imported = Box::pin(import(context, &disks, &manifest.volumes, download)).await?;
         if is_trial {
             return context.until_stopped(try_out(context, &imported, &plan.settings)).await.map(|()| None);
         }
@@ -134,6 +135,10 @@ pub(super) async fn apply(
             if let Err(error) = Box::pin(discard(context, &id_of(&copy), &own[1..])).await {
                 (context.emit)(format!("warning: the next run deletes {}: {}", plan.copy, chain(&error)));
             }
+            if is_trial && !plan.has_project {
+                // The engine refuses this if anything is in the project.
+                let _ = client.complete(&requests::projects::delete(project)).await;
+            }
             ended.map(drop)
         }
     }
@@ -153,6 +158,9 @@ async fn create_dependencies(client: &Client, plan: &Restoration, manifest: &Man
         }
         let shared = network.config.clone().into_iter().filter(|(key, _)| !key.starts_with("volatile."));
         client.complete(&create(&shared.collect())).await?;
+    }
+    if let Some(own) = plan.profiles.iter().find(|profile| profile.name == "default") {
+        client.complete(&requests::profiles::patch(project, &own.name, &own.config, &own.devices)).await?;
     }
     // A new project can use the default project's profiles.
     let existing = client.profiles(project).await?;
@@ -174,6 +182,7 @@ async fn create_dependencies(client: &Client, plan: &Restoration, manifest: &Man
 async fn import(
     context: Context<'_>,
     disks: &[Option<Disk>],
+    volumes: &[Volume],
     mut download: Download,
 ) -> Result<Instance, BackupError> {
     let (client, own) = (context.client, Vec::from_iter(disks.iter().flatten().cloned()));
@@ -217,6 +226,11 @@ async fn import(
     }
     unpacked.into_iter().try_for_each(|done| done.map(drop))?;
     hold::at("import-unpacked").await;
+    for (disk, volume) in
+        disks[1..].iter().zip(volumes).filter_map(|(disk, volume)| Some((disk.as_ref()?, volume)))
+    {
+        restore_properties(context, disk, volume).await?;
+    }
     let imported = client.instance(project, name).await?.value;
     if imported.location != *member {
         // The engines import an instance on the member that receives the request.
@@ -232,6 +246,28 @@ async fn import(
     Ok(client.instance(project, name).await?.value)
 }
 
+/// Gives an imported volume the mode and the quota that it had.
+async fn restore_properties(context: Context<'_>, disk: &Disk, volume: &Volume) -> Result<(), BackupError> {
+    if !UNIT_DRIVERS.contains(&disk.driver.as_str()) {
+        return Ok(());
+    }
+    let (client, host) = (context.client, context.volumes().host(&disk.member).await?);
+    let dataset = dataset(client, disk).await?;
+    if let Some(mode) = &volume.mode {
+        host.set_top_mode((disk, &dataset), mode).await?;
+    }
+    if let Some(quota) = volume.config.get("size")
+        && client
+            .custom_volume(disk)
+            .await?
+            .is_some_and(|imported| imported.config.get("size") != Some(quota))
+    {
+        host.dig_holes((disk, &dataset)).await?;
+        client.change_volume(disk, |config| drop(config.insert("size".into(), quota.clone()))).await?;
+    }
+    Ok(())
+}
+
 /// Gives an instance `settings`, apart from those that describe the owners of its files.
 async fn configure(client: &Client, project: &str, name: &str, settings: &Settings) -> Result<(), Error> {
     let is_of_files = |key: &String| key.starts_with("volatile.") && key.contains("idmap");
@@ -245,7 +281,11 @@ async fn configure(client: &Client, project: &str, name: &str, settings: &Settin
         put.config.extend(kept);
         put
     };
-    client.change_instance(project, name, changed).await
+    client.change_instance(project, name, changed).await?;
+    // A new NIC makes the engine replace this ID, with which cloud-init would set the instance up again.
+    let mut id = settings.config.clone();
+    id.retain(|key, _| key == "volatile.cloud-init.instance-id");
+    if id.is_empty() { Ok(()) } else { client.patch_instance(project, name, &id, &Devices::new()).await }
 }
 
 /// Gives a complete import its names and settings. This can be repeated.

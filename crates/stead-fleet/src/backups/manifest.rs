@@ -10,7 +10,7 @@ use stead_incus::{
 };
 use stead_instance::{
     protection::Storage,
-    unit::{Unit, copies},
+    unit::{Unit, copies, tie},
 };
 use stead_placement::snapshot::InstanceId;
 
@@ -59,6 +59,9 @@ pub struct Volume {
     pub config: Config,
     /// Whether something else uses the volume too, so that a restore keeps an existing one.
     pub is_shared: bool,
+    /// The octal mode of its top directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mode: Option<String>,
 }
 
 impl Settings {
@@ -90,7 +93,8 @@ impl Manifest {
             pool: disk.pool.clone(),
             name: disk.name.clone(),
             config: copies::volume_settings(volume).config,
-            is_shared: volume.used_by.iter().filter(|url| url.starts_with("/1.0/instances/")).count() > 1,
+            is_shared: tie(instance, volume).is_some(),
+            mode: None,
         });
         let InstancePut { architecture, description, profiles: names, config, devices, .. } =
             instance.writable();

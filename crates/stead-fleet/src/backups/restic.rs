@@ -38,6 +38,12 @@ pub enum ResticError {
     Failed { action: &'static str, message: String },
 }
 
+impl ResticError {
+    pub fn is_wrong_password(&self) -> bool {
+        matches!(self, Self::Failed { message, .. } if message.contains("wrong password"))
+    }
+}
+
 impl Failure for ResticError {
     fn failure_kind(&self) -> FailureKind {
         match self {
@@ -130,7 +136,7 @@ impl Repository {
     /// Creates the repository, unless it exists. restic refuses to overwrite one.
     pub async fn init(&self) -> Result<(), ResticError> {
         match self.open().await {
-            Err(ResticError::Failed { message, .. }) if !message.contains("wrong password") => {
+            Err(error @ ResticError::Failed { .. }) if !error.is_wrong_password() => {
                 self.run("create the repository", &["init"]).await.map(drop)
             }
             opened => opened,
@@ -145,11 +151,11 @@ impl Repository {
         Ok(all.unwrap_or_default())
     }
 
-    /// Begins a snapshot that has one file.
-    pub(super) fn upload(&self, source: &str, file: &str) -> Result<Upload, ResticError> {
+    /// Begins a snapshot that has one file, whose data is from the moment `taken`.
+    pub(super) fn upload(&self, source: &str, file: &str, taken: Timestamp) -> Result<Upload, ResticError> {
         let (reader, writer) = io::pipe()?;
         let _ = rustix::pipe::fcntl_setpipe_size(&writer, PIPE_BYTES);
-        let tags = tags_of(file);
+        let (tags, time) = (tags_of(file), taken.strftime("%F %T").to_string());
         let arguments = [
             "backup",
             "--stdin",
@@ -159,11 +165,13 @@ impl Repository {
             source,
             "--tag",
             &tags,
+            "--time",
+            &time,
             "--stdin-filename",
             file,
         ];
         // The guard kills it.
-        let restic = self.command(&arguments).stdin(reader).kill_on_drop(false).spawn()?;
+        let restic = self.command(&arguments).env("TZ", "UTC").stdin(reader).kill_on_drop(false).spawn()?;
         let mut guard = Command::new("sh");
         guard.args(["-c", GUARD, "sh", &restic.id().unwrap_or(u32::MAX).to_string()]).process_group(0);
         let guard = guard.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(Stdio::null()).spawn()?;
@@ -179,27 +187,33 @@ impl Repository {
         Ok(Download { output, restic: Reader(restic) })
     }
 
-    /// Deletes the older snapshots of `files`, and the data that only they have.
+    /// Deletes the older snapshots of `files`, and the data that only they have. Returns their number.
     pub(super) async fn forget(
         &self,
         source: &str,
         files: &[String],
         keep: Retention,
-    ) -> Result<(), ResticError> {
+    ) -> Result<usize, ResticError> {
         let counts =
             [("last", keep.last), ("daily", keep.daily), ("weekly", keep.weekly), ("monthly", keep.monthly)];
         let mut options = Vec::from_iter(
             counts.iter().filter_map(|(name, count)| Some(format!("--keep-{name}={}", (*count)?))),
         );
         if options.is_empty() || files.is_empty() {
-            return Ok(());
+            return Ok(0);
         }
         options.extend(files.iter().map(|file| format!("--tag={}", tags_of(file))));
         // This removes only the locks of processes that have ended.
         self.run("remove stale locks", &["unlock"]).await?;
         let fixed = ["forget", "--quiet", "--prune", "--group-by=host,paths", "--host", source];
         let arguments = Vec::from_iter(fixed.into_iter().chain(options.iter().map(String::as_str)));
-        self.run("delete older backups", &arguments).await.map(drop)
+        let before = self.snapshots().await?;
+        self.run("delete older backups", &arguments).await?;
+        let after = self.snapshots().await?;
+        Ok(before
+            .iter()
+            .filter(|old| old.hostname == source && after.iter().all(|kept| kept.id != old.id))
+            .count())
     }
 }
 

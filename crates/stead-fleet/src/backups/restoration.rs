@@ -8,12 +8,12 @@ use crate::{instance::uuid_of, observe::Facts, plan::copies::Places};
 use jiff::Timestamp;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_core::instance::{BACKED_UP, CHECK, CHECK_TIMEOUT, HOME, PAUSED, RETURNS_TO, UNIT};
+use stead_core::instance::{BACKUP_COPY, CHECK, CHECK_TIMEOUT, HOME, PAUSED, RETURNS_TO, UNIT, is_true};
 use stead_incus::{
     mobility::volume_of,
     types::{Config, Instance, Network, Profile},
 };
-use stead_instance::unit::{copies, names::Role};
+use stead_instance::unit::{copies, names::Role, schedule::backup_mark};
 use stead_placement::snapshot::{Constraint, InstanceId, MemberName};
 
 #[derive(Debug, Clone, Default)]
@@ -84,13 +84,30 @@ impl Planner<'_> {
             return Err(format!("it needs the {} network {}", network.kind, network.name));
         }
         let has_project = resources.projects.iter().any(|known| known.name == *project);
+        // A new project with its own profiles starts with an empty `default`.
+        let fills_default =
+            !has_project && is_true(manifest.project_config.get("features.profiles").map(String::as_str));
         let is_new = |profile: &&Profile| {
-            !is_trial && profile.name != "default" && !self.profiles.iter().any(|p| p.name == profile.name)
+            !is_trial
+                && (profile.name != "default" || fills_default)
+                && !self.profiles.iter().any(|p| p.name == profile.name)
         };
         let profiles = Vec::from_iter(manifest.profiles.iter().filter(is_new).cloned());
-        let mut creates = Vec::from_iter((!has_project).then(|| format!("project {project}")));
+        let mut creates = Vec::from_iter((!has_project && !is_trial).then(|| format!("project {project}")));
         creates.extend(networks.iter().map(|network| format!("network {}", network.name)));
         creates.extend(profiles.iter().map(|profile| format!("profile {}", profile.name)));
+        let is_left = |volume: &&Volume| {
+            let found = resources.custom_volume(project, &manifest.member, &volume.pool, &volume.name);
+            !volume.is_shared && found.is_some_and(|found| found.used_by.is_empty())
+        };
+        if let Some(left) =
+            manifest.volumes.iter().find(is_left).filter(|_| !is_trial && self.options.member.is_none())
+        {
+            return Err(format!(
+                "its volume {} is still on {}, and may have newer data; rename or delete it, or choose another member with --to",
+                left.name, manifest.member
+            ));
+        }
         let member = self.choose_member(&networks, placed, receiver)?;
         let exists = |v: &&Volume| resources.custom_volume(project, &member.0, &v.pool, &v.name).is_some();
         let role = if is_trial { Role::Trial } else { Role::Restore };
@@ -201,11 +218,12 @@ impl Planner<'_> {
                 key.starts_with("volatile.uuid") || key.starts_with("volatile.") && key.ends_with(".hwaddr");
             let is_state = key.starts_with("volatile.")
                 && (key.ends_with(".host_name") || key.contains(".last_state."))
-                || [HOME, PAUSED, RETURNS_TO, UNIT, "volatile.evacuate.origin"].contains(&key.as_str());
+                || [BACKUP_COPY, HOME, PAUSED, RETURNS_TO, UNIT, "volatile.evacuate.origin"]
+                    .contains(&key.as_str());
             !(is_state || is_identity && is_taken)
         });
         settings.config.insert(Instance::LAST_POWER.to_owned(), "STOPPED".to_owned());
-        settings.config.insert(BACKED_UP.to_owned(), manifest.taken.strftime("%FT%TZ").to_string());
+        settings.config.extend([backup_mark(&manifest.instance, manifest.taken)]);
         settings
     }
 

@@ -21,6 +21,8 @@ pub struct Restored {
     /// The instances that exist, if none was named.
     pub skipped: Vec<InstanceId>,
     pub failed: Vec<(InstanceId, String)>,
+    /// The instances that only another cluster has backed up, each with that cluster.
+    pub elsewhere: Vec<(InstanceId, String)>,
 }
 
 /// Restores or tries the chosen backups. A failure does not stop the others.
@@ -30,11 +32,12 @@ pub async fn restore(context: Context<'_>, options: &RestoreOptions) -> Result<R
         async || Ok::<_, BackupError>(Box::pin(observe::gather(context.client, GatherOptions::QUIET)).await?);
     let listed = context.until_stopped(async { Ok(context.repository.snapshots().await?) });
     let (snapshots, mut facts) = tokio::try_join!(listed, observe())?;
-    let chosen = options.selection.choose(snapshots, &context.source().await?)?;
+    let chosen = options.selection.choose(snapshots.clone(), &context.source().await?)?;
     if let Some(unknown) = options.member.as_ref().filter(|member| facts.member(&member.0).is_none()) {
         return Err(BackupError::Selection(format!("member {unknown} not found in the cluster")));
     }
     let (mut report, mut placed) = (Restored::default(), Vec::<(Manifest, MemberName)>::new());
+    report.elsewhere.extend(options.selection.left_out(&snapshots, &chosen));
     let count = chosen.len();
     for (index, backup) in chosen.into_iter().enumerate() {
         let id = backup.instance.clone();

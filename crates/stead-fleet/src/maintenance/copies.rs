@@ -11,6 +11,7 @@ use stead_instance::unit::{
     names::is_auxiliary,
     promotion,
     record::{Promotion, Replica},
+    replica::damage,
 };
 use stead_placement::snapshot::InstanceId;
 
@@ -51,6 +52,8 @@ pub(super) async fn put_back(
         return refused("its instance exists; if that instance's member is dead, use `stead fleet failover`");
     } else if begun.is_none() && power::may_run(copy) {
         return refused("it is not stopped");
+    } else if let Some(reason) = damage(volumes.client, &replica).await? {
+        return refused(&reason);
     }
     let new = Promotion { original: None, replica: copy.name.clone(), start: false, is_rolled_back: false };
     if !dry_run {

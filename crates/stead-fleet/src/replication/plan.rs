@@ -177,8 +177,10 @@ impl Planner<'_> {
             ));
         }
         let project = project_of(instance);
-        let unit = Unit::fetch(client, &Storage::fetch(client, project).await?, instance).await?;
-        if let Some(reason) = replica::obstacle(&unit).filter(|_| schedule.is_some()) {
+        let storage = Storage::fetch(client, project).await?;
+        let unit = Unit::fetch(client, &storage, instance).await?;
+        let obstacle = replica::obstacle(&unit).or_else(|| storage.restriction(instance));
+        if let Some(reason) = obstacle.filter(|_| schedule.is_some()) {
             return refused(reason);
         }
         let (action, current) = match usable {

@@ -124,6 +124,12 @@ impl<'a> Mover<'a> {
                 return Err(RetryReason::Obstructed(reason));
             }
         }
+        if unit.disks().iter().any(|disk| disk.driver == "btrfs")
+            && let Ok(source) = self.volumes().host(&planned.from.0).await
+            && let Some(reason) = source.copy_obstacle(&unit.disks()).await?
+        {
+            return Err(RetryReason::Obstructed(reason));
+        }
         if instance.config.contains_key(UNIT) {
             // A replica cannot be refreshed from a point that has moved, and snapshots would make this move slower.
             point::delete_except(self.volumes(), &unit.disks(), None).await?;

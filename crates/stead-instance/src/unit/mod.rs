@@ -132,6 +132,21 @@ impl Storage {
             .unwrap_or_default()
     }
 
+    /// Returns why the instance's project would keep a replica from being promoted, and a backup from being imported. Both
+    /// set `volatile` keys.
+    pub fn restriction(&self, instance: &Instance) -> Option<String> {
+        let project = self.projects.iter().find(|project| project.name == project_of(instance))?;
+        let key = format!("restricted.{}s.lowlevel", instance.kind);
+        let is_forbidden =
+            project.is("restricted") && project.config.get(&key).is_none_or(|value| value != "allow");
+        is_forbidden.then(|| {
+            format!(
+                "the engine cannot restore a copy in the restricted project {}, unless it has {key}=allow",
+                project.name
+            )
+        })
+    }
+
     pub fn root_of(&self, instance: &Instance) -> Option<Disk> {
         let pool = instance.root_pool()?;
         Some(Disk {
@@ -195,7 +210,7 @@ pub async fn while_online<T>(
 }
 
 /// Returns the dataset of a disk's pool on its member, or an empty text unless the pool uses ZFS.
-async fn dataset(client: &Client, disk: &Disk) -> Result<String, Error> {
+pub async fn dataset(client: &Client, disk: &Disk) -> Result<String, Error> {
     if disk.driver != "zfs" {
         return Ok(String::new());
     }

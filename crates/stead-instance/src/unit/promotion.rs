@@ -13,7 +13,7 @@
 use super::{
     UnitError, copies, dataset, names, point,
     record::{Original, Point, Promotion, Record, Replica},
-    replica::delete_after,
+    replica::{damage, delete_after},
 };
 use crate::{
     engine_commands::sql_text,
@@ -24,7 +24,7 @@ use crate::{
     start_and_observe,
     volumes::{Host, Volumes},
 };
-use stead_core::instance::{ARRIVING, DIVERGED, HOME, PAUSED, REPLICA_OF};
+use stead_core::instance::{ARRIVING, BACKUP_COPY, DIVERGED, HOME, PAUSED, REPLICA_OF};
 use stead_incus::{
     Client,
     requests::disks::Disk,
@@ -43,6 +43,7 @@ pub async fn promote(
     let no_point = || UnitError::Refused("its replica has no recovery point".into());
     let point = replica.record.point.clone().ok_or_else(no_point)?;
     let name = replica.record.of.clone();
+    damage(client, &replica).await?.map_or(Ok(()), |reason| Err(UnitError::Refused(reason)))?;
     if !promotion.is_rolled_back {
         await_idle(client, &project, &replica.instance.name).await?;
         replica
@@ -70,7 +71,9 @@ pub async fn promote(
     hold::at("promotion-started").await;
     let release = |now: &Instance| {
         let mut put = now.writable();
-        put.config.retain(|key, _| ![REPLICA_OF, PAUSED, HOME, copies::AUTOSTART].contains(&key.as_str()));
+        put.config.retain(|key, _| {
+            ![REPLICA_OF, PAUSED, HOME, BACKUP_COPY, copies::AUTOSTART].contains(&key.as_str())
+        });
         put.config.extend(point.autostart.clone().map(|value| (copies::AUTOSTART.to_owned(), value)));
         put.config
             .extend(promotion.original.as_ref().map(|original| (HOME.to_owned(), original.member.clone())));
@@ -109,10 +112,19 @@ async fn roll_back(
         }
         prepare(volumes, host, &copy.name, &disk, (point, index + 1)).await?;
         client.complete(&disk.restore_snapshot(&point.name)).await?;
-        let schedule = recorded.config.get_key_value(copies::SCHEDULE);
-        client
-            .change_volume(&disk, |config| config.extend(schedule.map(|(k, v)| (k.clone(), v.clone()))))
+        if disk.driver == "btrfs" && recorded.config.contains_key("size") {
+            // The restored subvolume has no quota, and the engine sets one only when the setting changes.
+            host.sql(&format!(
+                "DELETE FROM storage_volumes_config WHERE key='size' \
+                 AND storage_volume_id IN (SELECT id FROM storage_volumes WHERE {})",
+                custom_volume(&disk)
+            ))
             .await?;
+        }
+        let own =
+            recorded.config.iter().filter(|(key, _)| [copies::SCHEDULE, "size"].contains(&key.as_str()));
+        let own = Vec::from_iter(own.map(|(key, value)| (key.clone(), value.clone())));
+        client.change_volume(&disk, |config| config.extend(own.clone())).await?;
         disks.push(disk);
     }
     let copy =
@@ -135,7 +147,14 @@ async fn roll_back(
         })
         .await?;
     // A restore replaces all settings with the snapshot's, before anything is synced.
-    let held = [(copies::AUTOSTART, "false".to_owned()), (REPLICA_OF, replica.record.encode())];
+    let mut held = vec![
+        (copies::AUTOSTART.to_owned(), "false".to_owned()),
+        (REPLICA_OF.to_owned(), replica.record.encode()),
+    ];
+    let has_quota =
+        |device: &Config| root.driver == "btrfs" && copies::is_root(device) && device.contains_key("size");
+    let limited = instance.expanded_devices.iter().filter(|(_, device)| has_quota(device));
+    held.extend(limited.map(|(name, _)| (format!("volatile.{name}.apply_quota"), "true".to_owned())));
     let snapshot = format!(
         "instances_snapshots WHERE name={} AND instance_id=(SELECT id FROM {})",
         sql_text(&point.name),
@@ -185,6 +204,15 @@ fn condition(project: &str, name: &str, member: &str) -> String {
     )
 }
 
+/// Returns the condition for the row of a custom volume.
+fn custom_volume(disk: &Disk) -> String {
+    format!(
+        "type=2 AND storage_pool_id=(SELECT id FROM storage_pools WHERE name={}) AND {}",
+        sql_text(&disk.pool),
+        condition(&disk.project, &disk.name, &disk.member)
+    )
+}
+
 fn set_keys<K: AsRef<str>>(
     table: &str,
     owner: &str,
@@ -218,12 +246,7 @@ fn set_aside(storage: &Storage, project: &str, record: &Record, original: &Origi
     };
     for volume in record.point.iter().flat_map(|point| &point.layout.volumes) {
         let disk = storage.volume(project, member, &volume.pool, &volume.name);
-        let selected = format!(
-            "type=2 AND storage_pool_id=(SELECT id FROM storage_pools WHERE name={}) AND {}",
-            sql_text(&disk.pool),
-            condition(&disk.project, &disk.name, member)
-        );
-        statements.push(rename_volume(&names::volume_name(diverged, &disk.name), selected));
+        statements.push(rename_volume(&names::volume_name(diverged, &disk.name), custom_volume(&disk)));
     }
     let own = condition(project, &record.of, member);
     statements.push(rename_volume(diverged, format!("type IN (0, 3) AND {own}")));

@@ -14,6 +14,7 @@ use crate::{
     hold,
     operations::await_idle,
     power, project_of,
+    protection::Storage,
     volumes::{Boot, Host, UNIT_DRIVERS, Volumes, has_directories},
 };
 use futures_util::future::{join_all, try_join_all};
@@ -21,7 +22,7 @@ use jiff::{SignedDuration, Timestamp};
 use std::time::Duration;
 use stead_core::instance::{IDENTITY, REPLICA_OF, UNIT, UNPROVEN};
 use stead_incus::{
-    Dialect,
+    Client, Dialect,
     mobility::is_dependent,
     requests::disks::Disk,
     types::{Config, Devices},
@@ -58,12 +59,37 @@ pub fn obstacle(unit: &Unit) -> Option<String> {
     })
 }
 
+/// Returns why a replica cannot be rolled back to its recorded point, such as a snapshot that a user has deleted. A replica whose
+/// promotion has begun is not looked at.
+pub async fn damage(client: &Client, replica: &Replica) -> Result<Option<String>, UnitError> {
+    let Replica { instance, record } = replica;
+    let Some(point) = record.point.as_ref().filter(|_| record.promotion.is_none()) else { return Ok(None) };
+    let storage = Storage::fetch(client, project_of(instance)).await?;
+    let volumes = point.layout.volumes.iter().map(|volume| {
+        let name = names::volume_name(&instance.name, &volume.name);
+        storage.volume(project_of(instance), &instance.location, &volume.pool, &name)
+    });
+    let look = async |disk: Disk| match client.disk_snapshots(&disk).await {
+        Ok(names) if names.contains(&point.name) => Ok(None),
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(Some(format!("the {disk} lacks its recovery point {}", point.name))),
+    };
+    Ok(try_join_all(storage.root_of(instance).into_iter().chain(volumes).map(look))
+        .await?
+        .into_iter()
+        .flatten()
+        .next())
+}
+
 /// Returns whether sending the changes since the replica's point is enough. Otherwise the unit needs a new replica.
 pub async fn can_refresh(volumes: Volumes<'_>, unit: &Unit, replica: &Replica) -> Result<bool, UnitError> {
     let Some(point) = replica.record.point.as_ref().filter(|point| point.layout == Layout::of(unit)) else {
         return Ok(false);
     };
     let (client, host) = (volumes.client, volumes.host(&unit.root.member).await?);
+    if damage(client, replica).await?.is_some() {
+        return Ok(false);
+    }
     let has_base = async |disk: &Disk| -> Result<bool, UnitError> {
         let recorded = client.disk_snapshots(disk).await?;
         let points = Vec::from_iter(recorded.iter().filter(|name| name.starts_with(point::PREFIX)));
@@ -205,8 +231,10 @@ impl<'a> Run<'a> {
     }
 
     async fn take_point(&self) -> Result<(Point, Duration), UnitError> {
-        let mut older =
-            try_join_all(self.disks.iter().map(|disk| self.volumes.client.disk_snapshots(disk))).await?;
+        let older = try_join_all(self.disks.iter().map(|disk| self.volumes.client.disk_snapshots(disk)));
+        let (older, obstacle) = tokio::join!(older, self.source.copy_obstacle(&self.disks));
+        obstacle?.map_or(Ok(()), |reason| Err(UnitError::Refused(reason)))?;
+        let mut older = older?;
         older.iter_mut().for_each(|names| names.retain(|name| !name.starts_with(point::PREFIX)));
         let point = Point::new(self.unit, older);
         let pause = point::take(self.volumes.client, self.unit, &point.name).await?;

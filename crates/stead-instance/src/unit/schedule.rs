@@ -1,8 +1,11 @@
 //! Says when a replica or a backup is due, and when it is late.
 
-use crate::interval;
+use crate::{id_of, interval};
 use jiff::{SignedDuration, Timestamp};
-use stead_core::instance::{BACKED_UP, BACKUP, REPLICA};
+use stead_core::{
+    engine_names::InstanceId,
+    instance::{BACKED_UP, BACKUP, REPLICA},
+};
 use stead_incus::types::Instance;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,9 +41,15 @@ impl Schedule {
     }
 }
 
-/// Returns the moment whose data the instance's last backup has.
+/// Returns the moment whose data the instance's last backup has. A renamed or copied instance has no backup under its name.
 pub fn backed_up(instance: &Instance) -> Option<Timestamp> {
-    instance.config.get(BACKED_UP)?.parse().ok()
+    let (time, name) = instance.config.get(BACKED_UP)?.split_once(' ')?;
+    time.parse().ok().filter(|_| id_of(instance).is_named(name))
+}
+
+/// Returns the setting that [`backed_up`] reads.
+pub fn backup_mark(id: &InstanceId, taken: Timestamp) -> (String, String) {
+    (BACKED_UP.to_owned(), format!("{} {id}", taken.strftime("%FT%TZ")))
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub struct StoredSnapshot {
 }
 
 impl Host<'_> {
-    fn path_of(&self, disk: &Disk) -> VolumePath {
+    pub(super) fn path_of(&self, disk: &Disk) -> VolumePath {
         let kind = match disk.kind {
             DiskKind::Container => "containers",
             DiskKind::VirtualMachine => "virtual-machines",
@@ -166,7 +166,7 @@ if [ -e "$1" ]; then rm -f "$1/backup.yaml"; rmdir "$1" || exit; fi; btrfs subvo
         self.script("prepare a refresh", script, &[&arguments[0], &arguments[1]]).await.map(drop)
     }
 
-    /// Gives `copy`, or one of its snapshots, the hard links and ACLs that the transfer of `original` has dropped.
+    /// Gives `copy`, or one of its snapshots, the hard links, ACLs and mode that the transfer of `original` has dropped.
     pub(crate) async fn restore_metadata(
         &self,
         copy: &Disk,
@@ -180,6 +180,11 @@ if [ -e "$1" ]; then rm -f "$1/backup.yaml"; rmdir "$1" || exit; fi; btrfs subvo
             snapshot.map_or_else(|| volume.to_string(), |name| format!("{}/{name}", volume.snapshots()))
         };
         let (from, to) = (directory(source.path_of(original)), directory(self.path_of(copy)));
+        if snapshot.is_none()
+            && let Some(mode) = source.top_mode((original, "")).await?
+        {
+            self.set_top_mode((copy, ""), &mode).await?;
+        }
         metadata::restore_directory((source, &from), (self, &to)).await
     }
 

@@ -29,7 +29,7 @@ pub enum VolumeError {
         "{member} and {home} share the directory of pool {pool}, so the volume on {member} is the instance's own"
     )]
     Shared { pool: PoolName, member: MemberName, home: MemberName },
-    #[error("there is no leftover volume {0}")]
+    #[error("there is no leftover volume or copy {0}")]
     NotFound(String),
     #[error("cannot put the volume back: {0}")]
     CannotPutBack(String),

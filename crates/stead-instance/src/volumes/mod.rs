@@ -8,6 +8,7 @@
 //! | `path` | names volumes, and the directories in which Stead keeps them |
 //! | `host` | runs one script for each change on a member's disk |
 //! | `disks` | does the same for the disks of a unit, which can also be in a ZFS pool |
+//! | `contents` | finds what the engines' copies and exports would lose |
 //! | `transfer` | keeps a safety copy on the source of a move until the target is synced |
 //! | `metadata` | restores the hard links and ACLs that a transfer between `dir` pools drops |
 //! | `leftover` | finds the volumes that no instance uses |
@@ -15,6 +16,7 @@
 //! | `proof` | gathers the evidence that such a volume is not needed |
 //! | `removal`, `put_back` | deletes it, or makes it its instance's volume again |
 
+mod contents;
 mod damage;
 mod disks;
 mod error;

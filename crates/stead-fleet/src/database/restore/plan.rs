@@ -20,7 +20,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
-use stead_core::instance::{BACKED_UP, HOME, IDENTITY, PAUSED, REPLICA_OF, UNIT, UNPROVEN};
+use stead_core::instance::{BACKED_UP, BACKUP_COPY, HOME, IDENTITY, PAUSED, REPLICA_OF, UNIT, UNPROVEN};
 use stead_core::text::one_line;
 use stead_incus::should_run;
 use stead_incus::types::Instance;
@@ -33,7 +33,7 @@ const CUSTOM_VOLUME: &str = "2";
 /// Volatile keys that the engine derives from the settings, so they are restored together with the settings.
 const DERIVED_KEYS: [&str; 2] = ["volatile.idmap.next", "volatile.idmap.base"];
 /// Stead's records of an instance's replicas and backups, which are not settings.
-const STATE_KEYS: [&str; 4] = [BACKED_UP, HOME, PAUSED, UNIT];
+const STATE_KEYS: [&str; 5] = [BACKED_UP, BACKUP_COPY, HOME, PAUSED, UNIT];
 
 pub(super) struct Observed<'a> {
     pub backup: &'a Tables,

@@ -22,6 +22,7 @@ use stead_instance::{
         names::{self, Role},
         point,
         record::Replica,
+        replica::damage,
         schedule::{Schedule, backed_up},
     },
 };
@@ -67,6 +68,13 @@ impl Inspector<'_> {
             let begun =
                 replicas.iter().find(|replica| replica.instance == *instance).and_then(unfinished_promotion);
             problems.into_iter().chain(begun).for_each(|problem| add(instance, problem));
+        }
+        let newest = own().filter_map(|instance| Some((instance, Replica::newest(&replicas, instance)?.0)));
+        for (instance, replica) in newest {
+            let Some(Some(reason)) = self.attempt(WHAT, damage(client, replica)).await else { continue };
+            let text = format!("has {}, whose replica cannot replace it: {reason}", id_of(instance));
+            let next = format!("run `stead fleet replicate {}`", quote(&id_of(instance).to_string()));
+            add(instance, Problem::new(Warning, Kind::ReplicaLagging, text, next));
         }
         for (instance, result) in service::probe_all(client, own()).await {
             let Err(reason) = result else { continue };
@@ -204,6 +212,10 @@ fn of_copy(
         {
             None
         }
+        Role::Replica if replica.is_some() && instance.is_some() => kept(
+            format!("has {id}, the replica of an earlier instance with the name {of}"),
+            format!("delete it with {discard}"),
+        ),
         Role::Replica if replica.is_some() => kept(
             format!("has the replica {id}, whose instance no longer exists"),
             format!("delete it with {discard}, or make it {of} with `stead fleet repair --put-back {name}`"),
@@ -236,7 +248,8 @@ mod tests {
         };
         assert_eq!(kinds(&[(REPLICA, "5m")]), [Kind::ReplicaLagging]);
         assert_eq!(kinds(&[(REPLICA, "5")]), [Kind::SettingInvalid]);
-        assert_eq!(kinds(&[(BACKUP, "1d"), (BACKED_UP, "2027-01-07T11:00:00Z")]), []);
-        assert_eq!(kinds(&[(BACKUP, "1d"), (BACKED_UP, "2027-01-07T09:00:00Z")]), [Kind::BackupOverdue]);
+        assert_eq!(kinds(&[(BACKUP, "1d"), (BACKED_UP, "2027-01-07T11:00:00Z db")]), []);
+        assert_eq!(kinds(&[(BACKUP, "1d"), (BACKED_UP, "2027-01-07T11:00:00Z old")]), [Kind::BackupOverdue]);
+        assert_eq!(kinds(&[(BACKUP, "1d"), (BACKED_UP, "2027-01-07T09:00:00Z db")]), [Kind::BackupOverdue]);
     }
 }

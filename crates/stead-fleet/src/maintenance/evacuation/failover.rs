@@ -48,7 +48,7 @@ use stead_incus::{
 };
 use stead_instance::{
     service,
-    unit::{UnitError, names::is_auxiliary, promotion},
+    unit::{UnitError, names::is_auxiliary, promotion, replica::damage},
 };
 use stead_os::chain;
 use stead_placement::{
@@ -218,7 +218,15 @@ async fn plan_with(
     apply_power_records(&mut facts, request.client.dialect());
     present_as_evacuated(&mut facts, member);
     let plan = Box::pin(place(request, &facts, member)).await;
-    Ok(from_plan(&facts, member, &plan.map_err(EvacuationError::Plan)?).map_err(EvacuationError::Unit)?)
+    let mut failover =
+        from_plan(&facts, member, &plan.map_err(EvacuationError::Plan)?).map_err(EvacuationError::Unit)?;
+    for replacement in std::mem::take(&mut failover.replacements) {
+        match damage(request.client, &replacement.replica).await.map_err(EvacuationError::Unit)? {
+            Some(reason) => failover.remaining.push((replacement.instance, reason)),
+            None => failover.replacements.push(replacement),
+        }
+    }
+    Ok(failover)
 }
 
 /// Chooses new members for the instances of `member` that can move. No other instance moves.

@@ -36,19 +36,23 @@ pub struct BackupInstances {
     #[arg(long)]
     init: bool,
     /// Keep the last N backups.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     keep_last: Option<NonZeroU32>,
     /// Keep the last backup of each of the last N days that have one.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     keep_daily: Option<NonZeroU32>,
     /// Keep the last backup of each of the last N weeks that have one.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     keep_weekly: Option<NonZeroU32>,
     /// Keep the last backup of each of the last N months that have one.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     keep_monthly: Option<NonZeroU32>,
     #[command(flatten)]
     shared: RepositoryArgs,
+}
+
+fn parse_count(text: &str) -> Result<NonZeroU32, &'static str> {
+    text.parse().map_err(|_| "expected a number from 1")
 }
 
 impl Run for BackupInstances {
@@ -71,18 +75,22 @@ impl Run for BackupInstances {
                 let plan = Box::pin(backups::plan(context, &self.names, self.all)).await?;
                 let describe = |step: &Step| {
                     format!(
-                        "{}: back up {}, {}{}",
+                        "{}: back up {}, {}{}{}",
                         step.instance,
                         contents(step),
                         describe_pause(step.pause),
-                        omitted(step)
+                        omitted(step),
+                        if keep == Retention::default() {
+                            ""
+                        } else {
+                            "; then delete its backups that --keep does not keep"
+                        }
                     )
                 };
                 return self.report(app, &plan.steps, describe, &plan.refused);
             }
             if self.init {
-                self.shared.create_password(app)?;
-                context.repository.init().await?;
+                self.shared.init(app, context.repository).await?;
             }
             let report = Box::pin(backups::back_up(context, (&self.names, self.all), keep)).await?;
             let describe = |Done { step, snapshot, pause_ms, .. }: &Done| {
@@ -94,7 +102,10 @@ impl Run for BackupInstances {
                 )
             };
             let exit = self.report(app, &report.done, describe, &report.failed)?;
-            report.retention.context("the new backups are complete, but older ones remain")?;
+            let deleted = report.retention.context("the new backups are complete, but older ones remain")?;
+            if deleted > 0 {
+                app.output.print_err(format_args!("older backups deleted: {deleted}"));
+            }
             Ok(exit)
         }))
     }

@@ -17,7 +17,7 @@ use std::{ffi::OsString, path::PathBuf};
 use stead_core::text::one_line;
 use stead_files::Durability;
 use stead_fleet::{
-    backups::{Context, Repository},
+    backups::{Context, Repository, ResticError},
     lock::Claim,
 };
 
@@ -88,21 +88,26 @@ impl RepositoryArgs {
         .await
     }
 
-    /// Writes a random password to --password-file, unless that file exists.
-    pub fn create_password(&self, app: &App) -> Result<()> {
-        let Some(file) = self.password_file.as_deref().map(|file| app.context.absolute(file)) else {
-            return Ok(());
+    /// Creates the repository, and writes a random password to --password-file, unless they exist.
+    pub async fn init(&self, app: &App, repository: &Repository) -> Result<()> {
+        let file = self.password_file.as_deref().map(|file| app.context.absolute(file));
+        let Some(file) = file.filter(|file| file.symlink_metadata().is_err()) else {
+            return Ok(repository.init().await?);
         };
-        if file.symlink_metadata().is_err() {
-            let password = stead_os::random::<32>().map(|random| stead_os::hex(&random) + "\n");
-            let written = password
-                .and_then(|password| stead_files::write(&file, password.as_bytes(), Durability::Durable));
-            written.context(format!("cannot create {}", file.display()))?;
+        let password = stead_os::random::<32>().map(|random| stead_os::hex(&random) + "\n");
+        let written =
+            password.and_then(|password| stead_files::write(&file, password.as_bytes(), Durability::Durable));
+        written.context(format!("cannot create {}", file.display()))?;
+        let created = repository.init().await;
+        if created.as_ref().is_err_and(ResticError::is_wrong_password) {
+            // The repository exists, and has another password.
+            std::fs::remove_file(&file).context(format!("cannot remove {}", file.display()))?;
+        } else {
             app.output.print_err(format!(
                 "created {}; keep a copy elsewhere, because the backups cannot be read without it",
                 file.display()
             ));
         }
-        Ok(())
+        Ok(created?)
     }
 }

@@ -24,7 +24,7 @@ pub struct RestoreInstances {
     /// The instances to restore, as NAME or PROJECT/NAME.
     #[arg(value_name = "NAME", required_unless_present = "all")]
     names: Vec<String>,
-    /// Restore every instance that has a backup and does not exist. With --trial, test all backups.
+    /// Restore every instance that has a backup by the cluster of --from, and does not exist. With --trial, test all backups.
     #[arg(long, conflicts_with = "names")]
     all: bool,
     /// Start a temporary copy without a network, wait for its user.stead.check, and delete the copy.
@@ -33,7 +33,7 @@ pub struct RestoreInstances {
     /// The member to restore to [default: the original member, or the best other one]
     #[arg(long, value_name = "MEMBER")]
     to: Option<String>,
-    /// Use the last backup that began before this time, such as `2030-01-31 14:00` in this host's time zone, or
+    /// Use the last backup whose data is not newer than this time, such as `2030-01-31 14:00` in this host's time zone, or
     /// `2030-01-31T13:00Z` [default: the newest backup]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<Timestamp>,
@@ -71,16 +71,20 @@ impl Run for RestoreInstances {
             dry_run: self.shared.dry_run,
         };
         app.block_on(self.shared.run(app, "restore-instances", &self.policy, async |context| {
-            let Restored { done, skipped, failed } = Box::pin(backups::restore(context, &options)).await?;
+            let Restored { done, skipped, failed, elsewhere } = Box::pin(backups::restore(context, &options)).await?;
             let mut lines = Vec::from_iter(done.iter().map(|restoration| self.describe(restoration)));
             lines.extend(skipped.iter().map(|id| format!("{id} exists, and is left as it is")));
+            let elsewhere = Vec::from_iter(elsewhere.into_iter().map(|(id, source)| {
+                (id, format!("only another cluster has backed it up; pass --from {source}"))
+            }));
+            lines.extend(elsewhere.iter().map(|(id, reason)| format!("{id} is left out, because {reason}")));
             let failure = |(id, reason): &(_, _)| match self.trial {
                 true => format!("the trial of {id} has failed: {reason}"),
                 false => format!("cannot restore {id}: {reason}"),
             };
             lines.extend(failed.iter().map(failure));
             let value =
-                serde_json::json!({ "restored": done, "skipped": skipped, "failed": reasons_json(&failed) });
+                serde_json::json!({ "restored": done, "skipped": skipped, "failed": reasons_json(&failed), "left_out": reasons_json(&elsewhere) });
             print_result(
                 app,
                 self.shared.json,

@@ -6,7 +6,10 @@ use super::{
     lab::{BTRFS, DIR, MEMBERS, RECOVERY_TIMEOUT},
     unit::Unit,
 };
-use crate::{common::World, fleet::Fleet};
+use crate::{
+    common::{CommandOutput, World},
+    fleet::Fleet,
+};
 use serde_json::Value;
 use std::{fs, process::Command};
 use stead_testkit::{parts::Parts, stead_test, wait::within};
@@ -159,6 +162,61 @@ fn bad_repositories_lose_nothing(lab: &Lab, unit: &Unit<'_>) {
     unit.write();
 }
 
+/// Stead must not take an instance that a user has imported for its own temporary copy.
+fn an_imported_export_stays(lab: &Lab, unit: &Unit<'_>) {
+    let name = format!("stead-backup-1-{}", unit.name());
+    run(&lab.f, &format!("init stead-tiny {name}"));
+    assert_eq!(lab.with_repository(&["backup-instances", unit.name()]).code, 0);
+    run(&lab.f, &format!("delete {name}"));
+}
+
+fn a_damaged_replica_is_replaced(lab: &Lab, unit: &Unit<'_>) {
+    lab.fleet_ok(&["replicate", unit.name()]);
+    let is_replica = |name: &str| name.starts_with("stead-replica-") && name.ends_with(unit.name());
+    let replica = lab.f.instances().into_iter().find(|instance| is_replica(&instance.name)).unwrap().name;
+    let snapshots: Vec<String> =
+        serde_json::from_str(&run(&lab.f, &format!("query /1.0/instances/{replica}/snapshots"))).unwrap();
+    run(
+        &lab.f,
+        &format!(
+            "query --wait -X DELETE {}",
+            snapshots.iter().find(|url| url.contains("stead-point-")).unwrap()
+        ),
+    );
+    assert!(lab.f.run_fleet(&["health"]).stdout.contains("lacks its recovery point"));
+    lab.fleet_ok(&["replicate", unit.name()]);
+    assert!(!lab.f.run_fleet(&["health"]).stdout.contains("lacks its recovery point"));
+}
+
+/// `unit` is on btrfs.
+fn what_the_engine_would_lose_is_refused(lab: &Lab, unit: &Unit<'_>) {
+    let (name, member) = (unit.name(), unit.member());
+    let on_volume = |script: &str| {
+        lab.sh(
+            &member,
+            &format!("cd {}/storage-pools/{BTRFS}/custom/default_{name}-data && {script}", lab.engine_dir()),
+        )
+    };
+    let refused = |output: CommandOutput, reason: &str| {
+        assert!(
+            output.code == 1 && format!("{}{}", output.stdout, output.stderr).contains(reason),
+            "{output:?}"
+        );
+    };
+    on_volume("btrfs subvolume create 'my files'");
+    refused(lab.f.run_fleet(&["replicate", name]), "white space");
+    refused(lab.with_repository(&["backup-instances", name]), "white space");
+    refused(lab.f.run_fleet(&["evacuate", &member]), "white space");
+    lab.fleet_ok(&["restore", &member]);
+    on_volume(
+        "btrfs subvolume delete 'my files' && for s in a b; do btrfs subvolume create $s; echo $s >$s/f; ln $s/f $s/g; done",
+    );
+    refused(lab.with_repository(&["backup-instances", name]), "hard links");
+    on_volume("btrfs subvolume delete a b && truncate -s 100G sparse");
+    refused(lab.with_repository(&["backup-instances", name]), "MiB for temporary files");
+    on_volume("rm sparse");
+}
+
 fn the_last_serving_instance_stays(lab: &Lab) {
     let settings = [("user.stead.group", "lb"), ("user.stead.check", "test ! -e /root/down")];
     [("lb1", SOURCE), ("lb2", TARGET)]
@@ -223,6 +281,9 @@ fn check_units(name: &'static str, image: &str) {
     });
     parts.run("fail over and back", || fails_over_and_back(&lab, &units));
     parts.run("back up and restore", || backs_up_and_restores(&lab, &units, TARGET));
+    parts.run("imported export", || an_imported_export_stays(&lab, &units[1]));
+    parts.run("damaged replica", || a_damaged_replica_is_replaced(&lab, &units[1]));
+    parts.run("engine's losses", || what_the_engine_would_lose_is_refused(&lab, &units[0]));
     parts.run("bad repositories", || bad_repositories_lose_nothing(&lab, &units[0]));
     parts.end();
     lab.f.w.down(name);
@@ -242,6 +303,8 @@ fn units_are_protected_on_lxd() {
 fn a_unit_has_a_replica_and_a_tested_backup() {
     let lab = Lab::up("un-short", "incus-node");
     let unit = Unit::start(&lab, BTRFS);
+    run(&lab.f, &format!("storage volume set {BTRFS} {}-data size=24MiB --target {SOURCE}", unit.name()));
+    unit.sh(unit.name(), "busybox truncate -s 40M /srv/sparse");
     lab.fleet_ok(&["replicate"]);
     assert!(
         lab.fleet_ok(&["failover", SOURCE, "--dry-run"]).contains("would start from its replica on node3")
@@ -257,6 +320,7 @@ fn a_unit_has_a_replica_and_a_tested_backup() {
     lab.fleet_ok(&["repair", "--put-back", &format!("{TARGET}:stead-replica-1-{}", unit.name())]);
     run(&lab.f, &format!("start {}", unit.name()));
     assert_eq!(unit.generation(), 1);
+    unit.sh(unit.name(), "! busybox dd if=/dev/urandom of=/srv/beyond-the-quota bs=1M count=40 conv=fsync");
     lab.f.w.down(lab.f.name);
 }
 

@@ -6,8 +6,8 @@ use serde_json::Value;
 use std::cell::Cell;
 use stead_testkit::wait::within;
 
-/// Fails unless the root disk and the volume have the same generation, and all its files are whole.
-const CHECK: &str = "cd /srv && busybox md5sum -c sums && busybox cmp generation /root/generation && test -f link -a link -ef data";
+/// Fails unless the root disk and the volume have the same generation, and the volume is whole.
+const CHECK: &str = "cd /srv && busybox md5sum -c sums && busybox cmp generation /root/generation && test -f link -a link -ef data && test $(busybox stat -c %a .) = 750";
 
 pub struct Unit<'a> {
     lab: &'a Lab,
@@ -49,7 +49,7 @@ impl<'a> Unit<'a> {
         self.written.set(self.written.get() + 1);
         let number = self.written.get();
         let script = format!(
-            "cd /srv; head -c 2000000 /dev/urandom >data; busybox ln -f data link; busybox md5sum data >sums
+            "cd /srv; busybox chmod 750 .; head -c 2000000 /dev/urandom >data; busybox ln -f data link; busybox md5sum data >sums
              echo {number} >generation; echo {number} >/root/generation; busybox sync data sums generation . /root/generation /root"
         );
         self.sh(self.name(), &script);
@@ -68,8 +68,12 @@ impl<'a> Unit<'a> {
         let mut now = self.guest.instance().unwrap();
         let is_record =
             |key: &str| ["user.stead.unit", "user.stead.home", "user.stead.backed-up"].contains(&key);
-        now.config
-            .retain(|key, _| !is_record(key) && (!key.starts_with("volatile.") || key.ends_with(".hwaddr")));
+        now.config.retain(|key, _| {
+            !is_record(key)
+                && (!key.starts_with("volatile.")
+                    || key.ends_with(".hwaddr")
+                    || key.ends_with(".instance-id"))
+        });
         format!("{:?}", (now.config, now.expanded_devices, now.profiles, now.description))
     }
 
