@@ -3,6 +3,8 @@
 # test declares. Exit code 77 means that this machine cannot build the input, and the reason is then printed instead.
 #
 #   helm           the helm on the PATH, else conda-forge's if micromamba is installed, else that of charts/helm/go.mod
+#   docker         a directory with Debian's packages of Docker's engine, unpacked but not installed
+#   docker-compose conda-forge's Docker Compose
 #   image-NAME     the image store, with the image of images/NAME.yaml; the store caches each step, such as a kernel
 #   releases       a directory with COMMIT/stead, COMMIT/stead-node and the store COMMIT/state/images for each release
 #   cargo-install  a directory with bin/ from `cargo install --git`, and the file `commit`
@@ -38,19 +40,40 @@ build_helm() { # GO DIRECTORY
     -tags=grpcnotrace -ldflags='-s -w' -o "$2/helm" helm.sh/helm/v4/cmd/helm
 }
 
-# Compiling takes about ten CPU-minutes.
-download_helm() { # PREFIX
-  [ -x "$1/bin/helm" ] && return
+download() { # PREFIX PROGRAM PACKAGE
+  [ -x "$1/bin/$2" ] && return
   command -v micromamba >/dev/null || return
-  micromamba create --quiet --yes --prefix "$1" --channel conda-forge 'kubernetes-helm>=4' 3>&- 9>&- && return
+  micromamba create --quiet --yes --prefix "$1" --channel conda-forge "$3" 3>&- 9>&- && return
   rm -rf "$1"
   return 1
+}
+
+input_docker_compose() {
+  download "$cache/docker-compose" docker-compose 'docker-compose>=5' || unavailable "micromamba cannot install docker-compose"
+  result "$cache/docker-compose/bin/docker-compose"
+}
+
+# Installing the packages would start their services.
+unpack_docker() { # DIRECTORY
+  local package
+  (cd "$1" && apt-get download docker.io containerd runc tini && { apt-get download docker-cli || true; })
+  for package in "$1"/*.deb; do dpkg-deb --extract "$package" "$1"; done
+  cp -an "$1"/usr/sbin/{dockerd,docker-proxy} "$1/usr/bin/"
+  ln -sf tini-static "$1/usr/bin/docker-init"
+}
+
+input_docker() {
+  local key
+  key=$(apt-cache show --no-all-versions docker.io | digest) || unavailable "apt does not know docker.io"
+  cached "$key" unpack_docker
+  result "$cache/docker/$key"
 }
 
 input_helm() {
   local go key
   command -v helm >&3 && return
-  if download_helm "$cache/helm-release"; then
+  # Compiling takes about ten CPU-minutes.
+  if download "$cache/helm-release" helm 'kubernetes-helm>=4'; then
     result "$cache/helm-release/bin/helm"
     return
   fi
@@ -129,6 +152,8 @@ exec 9>"$cache/${name//\//}.lock"
 flock 9
 case $name in
   helm) input_helm ;;
+  docker) input_docker ;;
+  docker-compose) input_docker_compose ;;
   image-*) input_image "${name#image-}" ;;
   releases) input_releases ;;
   cargo-install) input_cargo_install ;;

@@ -75,7 +75,8 @@ pub fn compose_file(data: &[u8]) {
     };
     let images = project.services.iter().map(|service| (service.name.clone(), image.clone())).collect();
     for purpose in [stead_compose::Purpose::Up, stead_compose::Purpose::Test] {
-        let storage = stead_compose::Storage { purpose, volumes: "/volumes".as_ref() };
+        let storage =
+            stead_compose::Storage { purpose, volumes: "/volumes".as_ref(), directory: "/project".as_ref() };
         let Ok(spec) = project.cluster(&images, storage) else { continue };
         spec.check().expect("the converted file is valid");
         assert!(project.probes(&images).iter().all(|probe| spec.entry(&probe.node).is_some()));

@@ -1,6 +1,6 @@
 //! The keys of a cluster file that a compose file needs: `container`, and a node's `hostname`, `aliases` and `after`.
 
-use super::{BackendChoice, ClusterSpec, EngineKind, NodeEntry, Nodes, mounts::Mount};
+use super::{BackendChoice, ClusterSpec, EngineKind, NodeEntry, Nodes, ResolvedNode, mounts::Mount};
 use std::{collections::BTreeMap, net::IpAddr};
 use stead_core::{
     KeyError, NodeName,
@@ -17,20 +17,35 @@ impl ClusterSpec {
         self.listed_nodes().iter().find(|entry| entry.name == *node)
     }
 
-    /// Returns the addresses of each hostname and alias.
-    pub fn host_names(&self) -> BTreeMap<String, Vec<IpAddr>> {
+    /// Returns the addresses at which `viewer` reaches each hostname and alias. `all` is the result of [`Self::resolve`].
+    pub fn host_names(&self, viewer: &ResolvedNode, all: &[ResolvedNode]) -> BTreeMap<String, Vec<IpAddr>> {
         let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-        if self.listed_nodes().iter().all(|entry| entry.hostname.is_none() && entry.aliases.is_empty()) {
-            return names;
-        }
-        for (entry, node) in self.listed_nodes().iter().zip(self.resolve()) {
-            let Some(address) = node.nics.first().and_then(|nic| nic.addresses.first()) else { continue };
-            for name in entry.hostname.iter().chain(&entry.aliases) {
-                names.entry(name.clone()).or_default().push(address.addr());
+        for (entry, node) in self.listed_nodes().iter().zip(all) {
+            let common = viewer.nics.iter().filter_map(|nic| node.nic_on(&nic.network));
+            let mut known: Vec<&String> = Vec::new();
+            for (nic, address) in common.filter_map(|nic| Some((nic, nic.addresses.first()?))) {
+                let on_network = entry.network_aliases.get(&nic.network).into_iter().flatten();
+                for name in entry.hostname.iter().chain(&entry.aliases).chain(on_network) {
+                    if !known.contains(&name) {
+                        known.push(name);
+                        names.entry(name.clone()).or_default().push(address.addr());
+                    }
+                }
             }
         }
-        names.values_mut().for_each(Vec::dedup);
         names
+    }
+
+    /// Returns whether every node runs a container. Such nodes need not all be on the first network.
+    pub fn has_only_containers(&self) -> bool {
+        let is_container = |entry: &NodeEntry| {
+            entry
+                .role
+                .as_ref()
+                .and_then(|role| self.roles.get(role))
+                .is_some_and(|role| role.container.is_some())
+        };
+        !self.listed_nodes().is_empty() && self.listed_nodes().iter().all(is_container)
     }
 
     /// Returns the kind of the container's volume that an entry of `mounts` provides, unless the node copies it.
@@ -65,7 +80,14 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
         {
             return Err(KeyError::new(key("hostname"), format!("{name:?} is not a valid hostname")));
         }
-        if let Some(name) = node.aliases.iter().find(|name| !is_host_name(name)) {
+        let on_networks = node.network_aliases.values().flatten();
+        check_count(&key("network_aliases"), "names", on_networks.clone().count(), MAX_ENTRIES)?;
+        if let Some(name) =
+            node.network_aliases.keys().find(|name| spec.networks.iter().all(|it| it.name != **name))
+        {
+            return Err(KeyError::new(key("network_aliases"), format!("{name:?} is not a network")));
+        }
+        if let Some(name) = node.aliases.iter().chain(on_networks).find(|name| !is_host_name(name)) {
             return Err(KeyError::new(key("aliases"), format!("{name:?} is not a valid hostname")));
         }
         if !node.after.is_empty() && (spec.engine_kind() != Some(EngineKind::None) || spec.is_bare_metal()) {
@@ -84,12 +106,21 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
 }
 
 fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
+    let nodes = std::cell::LazyCell::new(|| spec.resolve());
     for (name, role) in &spec.roles {
         let Some(container) = &role.container else { continue };
         let key = format!("roles.{name}.container");
         check_count(&key, "volumes", container.volumes.len(), MAX_ENTRIES)?;
         container.check().map_err(|error| KeyError::new(format!("{key}.{}", error.key), error.reason))?;
-        for node in spec.resolve().into_iter().filter(|node| node.role == *name) {
+        for node in nodes.iter().filter(|node| node.role == *name) {
+            let first =
+                node.nics.first().and_then(|nic| spec.networks.iter().find(|it| it.name == nic.network));
+            if first.is_none_or(|network| network.host_addresses().is_empty()) {
+                return Err(KeyError::new(
+                    key,
+                    format!("the host needs an address on the first network of {}", node.name),
+                ));
+            }
             let is_elsewhere =
                 matches!(node.backend, BackendChoice::Fixed(it) if it.is_remote() || it.is_bare_metal());
             if is_elsewhere || !node.persistent_root {

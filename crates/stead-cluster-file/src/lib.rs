@@ -194,9 +194,12 @@ pub struct NodeEntry {
     /// The hostname, if it is not the node's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Further names for the node's first address, in /etc/hosts of all nodes.
+    /// Further names of the node, in /etc/hosts of the nodes that share a network with it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
+    /// Like `aliases`, for the nodes on one network, keyed by network name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub network_aliases: BTreeMap<String, Vec<String>>,
     /// Earlier nodes of the list, whose services must be ready before `stead up` starts this one. Requires `engine: none`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<NodeName>,
@@ -497,7 +500,7 @@ impl ClusterSpec {
                     .to_owned(),
             );
         }
-        if self.networks.first().is_some_and(|n| n.nodes.is_some()) {
+        if self.networks.first().is_some_and(|n| n.nodes.is_some()) && !self.has_only_containers() {
             return fail(
                 "networks",
                 "the first network cannot have `nodes`, because every node is attached to it".to_owned(),

@@ -12,7 +12,7 @@ use stead_core::{
 /// Maximum number of entries in `publish` and in `faults`, and of names in all partitions or all mounts.
 const MAX_RULES: usize = 4096;
 /// Maximum number of entries in `mounts`.
-const MAX_MOUNTS: usize = 256;
+const MAX_MOUNTS: usize = 4096;
 /// Maximum number of networks in one bond.
 const MAX_BOND_LINKS: usize = 64;
 /// The maximum total number of interfaces in a cluster. The same limit applies to the total number of next hops in

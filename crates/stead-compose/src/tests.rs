@@ -1,4 +1,8 @@
-use super::{interpolation::Variables, *};
+use super::{
+    load::{dotenv, interpolation, interpolation::Variables},
+    read::values,
+    *,
+};
 use proptest::prelude::*;
 use stead_cluster_file::ClusterSpec;
 use stead_spec::{
@@ -31,12 +35,25 @@ impl Variables for Host {
     fn report_unset(&self, _: &str) {}
 }
 
+const BAD: &str = "services:\n  a:\n    ports:\n      - '81:81'\n      - http";
 const HOST: Host = Host(&[
     ("SET", "1"),
     ("EMPTY", ""),
     (".env", "TAG=7\nSET=overridden\n"),
     ("db.env", "FROM_FILE=${TAG}\nMODE=file\n"),
     ("./db.conf", ""),
+    ("./site", ""),
+    ("./site/uploads", ""),
+    (
+        "common/base.yaml",
+        "services: {base: {image: base, env_file: own.env, volumes: ['./conf:/conf'], command: [a]}}",
+    ),
+    ("common/own.env", "FROM_BASE=1"),
+    (
+        "part/compose.yaml",
+        "services:\n  part: {image: 'part:${TAG}${OWN}', environment: [OWN], stop_signal: $SIGNAL}",
+    ),
+    ("part/.env", "TAG=8\nOWN=x\nSIGNAL=TERM"),
 ]);
 
 fn images(project: &Project) -> BTreeMap<String, NodeImage> {
@@ -46,8 +63,12 @@ fn images(project: &Project) -> BTreeMap<String, NodeImage> {
         user: Some("db".into()),
         ..ContainerConfig::default()
     };
-    let settings =
-        ImageSettings { config, volumes: vec!["/data/".into()], ports: vec![5432], health_test: Vec::new() };
+    let settings = ImageSettings {
+        config,
+        volumes: vec!["/data/".into()],
+        ports: vec![5432],
+        ..ImageSettings::default()
+    };
     let image = NodeImage { name: "image".parse().unwrap(), settings };
     project.services.iter().map(|service| (service.name.clone(), image.clone())).collect()
 }
@@ -59,7 +80,10 @@ fn convert(yaml: &str) -> Result<ClusterSpec, String> {
 fn convert_for(purpose: Purpose, yaml: &str) -> Result<ClusterSpec, String> {
     let project = Project::read("compose.yaml", yaml, &HOST).map_err(|error| error.to_string())?;
     project
-        .cluster(&images(&project), Storage { purpose, volumes: Path::new("/volumes") })
+        .cluster(
+            &images(&project),
+            Storage { purpose, volumes: Path::new("/volumes"), directory: Path::new("/project") },
+        )
         .map_err(|error| error.to_string())
 }
 
@@ -85,7 +109,7 @@ services:
     <<: *db
     restart: unless-stopped
     hostname: first
-    volumes: [data:/data, ./db.conf:/etc/db.conf:ro, /var/run/docker.sock:/var/run/docker.sock]
+    volumes: [data:/data, ./db.conf:/etc/db.conf:ro]
     networks: { default: { ipv4_address: 172.20.0.2 } }
     ulimits: { memlock: -1 }
     group_add: [audit]
@@ -103,7 +127,7 @@ fn a_project_becomes_a_cluster_with_probes() {
     assert!(is_compose_file(FILE) && !is_compose_file("name: a\nnodes: 1\nservices: {}"));
     let project = Project::read("compose.yaml", FILE, &HOST).unwrap();
     assert_eq!(project.services[0].image, "db:7");
-    assert_eq!(project.start_period_us(), 90_000_000);
+    assert_eq!(project.start_period_us(&images(&project)), 90_000_000);
     let spec = convert(FILE).unwrap();
     let warnings = Vec::from_iter(project.warnings.iter().map(ToString::to_string));
     let probes = Vec::from_iter(project.probes(&images(&project)).iter().map(|probe| format!("{probe:?}")));
@@ -132,8 +156,10 @@ fn mistakes_are_named_with_their_lines() {
         ("env_file: none.env", "cannot read none.env"),
         ("depends_on: [b]", "not a service"),
         ("depends_on: [a]", "cycle"),
-        ("network_mode: host", "not supported"),
-        ("extends: b", "docker compose config"),
+        ("network_mode: service:b", "not an active service"),
+        ("extends: b", "has no service b"),
+        ("extends: a", "extend each other"),
+        ("extends: {file: none.yaml, service: a}", "cannot read none.yaml"),
         ("healthcheck: {test: [curl]}", "CMD"),
         ("mem_limit: lots", "not a size"),
         ("volumes: ['a:/proc/a']", "the node itself needs"),
@@ -144,8 +170,6 @@ fn mistakes_are_named_with_their_lines() {
         ("ulimits: {nofile: {soft: 9, hard: 3}}", "soft limit"),
         ("image: b", "duplicate"),
         ("cap_drop: [NET_ADMN]", "a capability"),
-        ("security_opt: ['seccomp:profile.json']", "not supported"),
-        ("security_opt: ['apparmor=strict']", "not supported"),
         ("volumes: [{type: volume, source: ../a, target: /a}]", "valid volume name"),
     ] {
         let yaml = format!("services:\n  a:\n    image: a\n    {keys}\n");
@@ -166,6 +190,111 @@ fn mistakes_are_named_with_their_lines() {
 }
 
 #[test]
+fn what_a_node_cannot_have_is_refused_by_name_unless_the_service_is_skipped() {
+    for (keys, expected) in [
+        ("network_mode: host", "the host's network"),
+        ("volumes: ['/var/run/docker.sock:/s']", "Docker's socket"),
+        ("volumes: ['/proc:/host:ro']", "the host's /proc"),
+        ("pid: host", "the host's processes"),
+        ("devices: [/dev/dri]", "the host's device /dev/dri"),
+        ("platform: linux/s390x", "the platform"),
+        ("security_opt: ['apparmor=strict']", "the security option"),
+    ] {
+        let yaml = format!("services:\n  a:\n    image: a\n    {keys}\n  b: {{image: b, depends_on: [a]}}");
+        let project = Project::read("compose.yaml", &yaml, &HOST).unwrap();
+        let [("a", error)] = &project.refusals()[..] else { panic!("{keys}: {:?}", project.refusals()) };
+        let error = project.locate(error.clone()).to_string();
+        assert!(error.starts_with("compose.yaml:4") && error.contains(expected), "{error}");
+        assert!(convert(&yaml).is_err());
+        let rest = Project::read("compose.yaml", &yaml, &Host(&[(SKIP_VARIABLE, "a")])).unwrap();
+        assert!(rest.refusals().is_empty() && rest.services.len() == 1 && rest.inactive.contains("a"));
+    }
+}
+
+#[test]
+fn each_file_has_its_own_directory_and_variables_and_is_named_in_errors() {
+    let yaml = "include: [part/compose.yaml]\nservices: {a: {extends: {file: common/base.yaml, service: base}, command: [b]}}";
+    let project = Project::read("compose.yaml", yaml, &HOST).unwrap();
+    let [part, a] = &project.services[..] else { panic!("{project:?}") };
+    assert_eq!((part.image.as_str(), part.environment["OWN"].as_str()), ("part:7x", "x"));
+    assert_eq!(
+        (a.command.clone().unwrap(), a.environment["FROM_BASE"].as_str()),
+        (vec!["b".to_owned()], "1")
+    );
+    assert_eq!(a.mounts[1].source, MountSource::Missing("./common/./conf".to_owned()));
+
+    let host = Host(&[("COMPOSE_FILE", "compose.yaml:bad.yaml"), ("bad.yaml", BAD)]);
+    let error =
+        Project::read("app/compose.yaml", "services: {a: {image: a, ports: ['80:80']}}", &host).unwrap_err();
+    assert!(error.to_string().starts_with("app/bad.yaml:5: services.a.ports[1]: "), "{error}");
+    let cycle = Host(&[("compose.yaml", "include: [compose.yaml]")]);
+    assert!(Project::read("compose.yaml", cycle.0[0].1, &cycle).unwrap_err().to_string().contains("cycle"));
+}
+
+#[test]
+fn only_a_file_with_a_default_name_gets_the_override_file() {
+    let host =
+        Host(&[("compose.override.yaml", "services: {a: {ports: !override ['2:2'], user: !reset null}}")]);
+    let read = |name| {
+        let mut project =
+            Project::read(name, "services: {a: {image: a, user: b, ports: ['1:1']}}", &host).unwrap();
+        let Service { user, ports, .. } = project.services.remove(0);
+        (user.is_some(), Vec::from_iter(ports.iter().map(|port| port.target)))
+    };
+    assert_eq!([read("docker-compose.yml"), read("other.yaml")], [(false, vec![2]), (true, vec![1])]);
+}
+
+#[test]
+fn a_test_shares_exactly_the_files_that_several_services_have() {
+    let yaml = "services:\n\
+        \x20 a: {image: a, volumes: ['own:/own', 'both:/both', './site:/site:ro', './db.conf:/conf:ro', /lent]}\n\
+        \x20 b: {image: a, volumes: ['both:/other', './site/uploads:/uploads', './db.conf:/conf:ro']}\n\
+        \x20 c: {image: a, volumes_from: [d]}\n\
+        \x20 d: {image: a}";
+    let spec = convert_for(Purpose::Test, yaml).unwrap();
+    let mut shared = Vec::new();
+    for (role, settings) in &spec.roles {
+        for volume in settings.container.iter().flat_map(|it| &it.volumes).filter(|it| it.sharing.is_some()) {
+            let number = volume.source.as_ref().unwrap().rsplit('/').next().unwrap();
+            shared.push(format!(
+                "{role}{} {number} {:?} {}",
+                volume.target,
+                volume.subpath,
+                volume.initial.is_some()
+            ));
+        }
+    }
+    let expected = [
+        "a/both 1 None false",
+        "a/site 3 None true",
+        "b/other 1 None false",
+        "b/uploads 3 Some(\"uploads\") true",
+        "c/data/ 2 None false",
+        "d/data/ 2 None false",
+    ];
+    assert_eq!(shared, expected);
+}
+
+#[test]
+fn a_service_knows_only_the_peers_on_its_networks() {
+    let yaml = "services: {web: {image: a, networks: [front]}, db: {image: a, networks: {back: {aliases: [sql]}}}, \
+                app: {image: a, networks: [front, back]}}\nnetworks: {back: {internal: true}}";
+    let spec = convert(yaml).unwrap();
+    let nodes = spec.resolve();
+    let view = |index: usize| {
+        let names =
+            spec.host_names(&nodes[index], &nodes).into_iter().filter(|(name, _)| !name.contains('-'));
+        Vec::from_iter(names.map(|(name, addresses)| format!("{name}={}", addresses[0]))).join(" ")
+    };
+    assert_eq!(view(0), "app=10.88.16.3 web=10.88.16.2");
+    assert_eq!(view(1), "app=10.88.0.3 db=10.88.0.2 sql=10.88.0.2");
+    assert_eq!(
+        Vec::from_iter(nodes.iter().map(|node| spec.entry(&node.name).unwrap().routes.len())),
+        [2, 0, 1]
+    );
+}
+
+#[test]
 fn privileges_follow_dockers_rules() {
     for (keys, expected) in [
         ("", "--capabilities=a80425fb --seccomp"),
@@ -181,7 +310,11 @@ fn privileges_follow_dockers_rules() {
     ] {
         let spec = convert(&format!("services: {{a: {{image: a, {keys}}}}}")).unwrap();
         let command = spec.roles.values().next().unwrap().services[0].command.join(" ");
-        assert_eq!(command, format!("/proc/1/exe as db / {expected} -- entry default"), "{keys}");
+        assert_eq!(
+            command,
+            format!("/proc/1/exe as db / {expected} --start-container --unset=LANG -- entry default"),
+            "{keys}"
+        );
     }
 }
 

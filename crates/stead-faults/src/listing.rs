@@ -141,7 +141,9 @@ fn cuts_off(layout: &Layout, fault: &Fault, name: &str) -> bool {
     let is_dead = faults.no_carrier || faults.from.down || faults.to.down;
     node.as_str() == name
         && is_dead
-        && layout.last_network().bridges.first().is_some_and(|first| first.name == *network)
+        && (layout.last_network().bridges.iter())
+            .find(|bridge| bridge.hosts.iter().any(|host| host.name == *node))
+            .is_some_and(|first| first.name == *network)
 }
 
 fn network_error(fault: &Fault, state: &WiresState) -> Option<String> {

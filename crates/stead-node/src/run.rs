@@ -43,7 +43,7 @@ use stead_os::{PathError, mountinfo};
 use stead_spec::{
     NodeSpec,
     agent::{DamagedDisk, DiskDamage, DiskOutcome, DiskStatus, EventKind, NodePhase},
-    node::{DATA_LABEL, RootUpper, SYSTEM_SPEC_PATH},
+    node::{DATA_LABEL, NetworkUse, RootUpper, SYSTEM_SPEC_PATH},
     recipe::{DiskRule, Filesystem, SystemSpec},
 };
 use tokio::sync::oneshot;
@@ -260,6 +260,12 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
             return Booted { failed: Some(stead_os::chain(&e)), ..Booted::default() };
         }
     }
+    if let Err(e) = serve_container(&spec, handle).await {
+        return Booted {
+            failed: Some(format!("cannot start the container's DNS server: {e}")),
+            ..Booted::default()
+        };
+    }
     warn_of_lost_state(state, &outcomes, handle);
     if !leases.is_empty() {
         wait_for_leases(leases, handle).await;
@@ -281,6 +287,23 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         tokio::spawn(work(handle.clone(), supervisor.clone()));
     }
     Booted { supervisor: Some(supervisor), engine, failed: None }
+}
+
+/// Starts the servers that a container and the users of its network need.
+async fn serve_container(spec: &NodeSpec, handle: &Handle) -> io::Result<()> {
+    let Some(container) = &spec.container else { return Ok(()) };
+    let lent = container.network().filter(|network| matches!(network, NetworkUse::Lends(_)));
+    if let Some(directory) = lent.and_then(NetworkUse::directory) {
+        let handle = handle.clone();
+        tokio::spawn(async move {
+            let Err(e) = container::network::lend(Path::new(&directory)).await;
+            handle.warn_unmet(format!("cannot share the network with other services: {e}"));
+        });
+    }
+    match &container.dns {
+        Some(dns) => container::dns::Server::new(container, dns, &spec.network).start().await,
+        None => Ok(()),
+    }
 }
 
 /// Returns the image's system spec, merged with the node spec's additions.
@@ -313,10 +336,18 @@ fn set_hostname(spec: &NodeSpec, system: &SystemSpec, handle: &Handle) {
     for host in engine.into_iter().flat_map(|facts| facts.blocked_hosts) {
         network.hosts.entry((*host).to_owned()).or_insert_with(|| vec![[127, 0, 0, 1].into()]);
     }
+    let hosts = match spec.container.as_ref().filter(|container| container.process.is_some()) {
+        Some(container) => container::dns::hosts(hostname, container, &network),
+        None => files::hosts(hostname, spec.cluster.as_str(), &network),
+    };
+    let resolv_conf = match spec.container.as_ref().and_then(|container| container.dns.as_ref()) {
+        Some(dns) => container::dns::resolv_conf(dns),
+        None => files::resolv_conf(&spec.network.nameservers, &spec.network.search),
+    };
     let texts = [
         ("/etc/hostname", format!("{hostname}\n")),
-        ("/etc/hosts", files::hosts(hostname, spec.cluster.as_str(), &network)),
-        ("/etc/resolv.conf", files::resolv_conf(&spec.network.nameservers, &spec.network.search)),
+        ("/etc/hosts", hosts),
+        ("/etc/resolv.conf", resolv_conf),
     ];
     for (path, text) in texts {
         if let Err(e) = files::write(Path::new(path), &text) {

@@ -14,18 +14,12 @@ use stead_core::{parameters::Parameters, text::MAX_TEXT_BYTES};
 pub struct ComposeFile<'a> {
     /// The file's path, as the user gave it.
     pub name: &'a str,
-    pub text: &'a str,
     pub directory: PathBuf,
     pub project: Project,
 }
 
 impl<'a> ComposeFile<'a> {
-    pub fn read(
-        context: &Context,
-        name: &'a str,
-        text: &'a str,
-        parameters: &mut Parameters,
-    ) -> Result<Self> {
+    pub fn read(context: &Context, name: &'a str, text: &str, parameters: &mut Parameters) -> Result<Self> {
         let path = context.absolute(Path::new(name));
         let directory = path.parent().unwrap_or(Path::new("/")).to_owned();
         let project = Project::read(
@@ -37,7 +31,7 @@ impl<'a> ComposeFile<'a> {
                 parameters: RefCell::new(parameters),
             },
         )?;
-        Ok(Self { name, text, directory, project })
+        Ok(Self { name, directory, project })
     }
 
     pub fn origin(&self) -> Origin {

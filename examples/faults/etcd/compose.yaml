@@ -1,8 +1,9 @@
 # Build the image with `stead image build container.yaml`. Any other image with etcd and etcdctl works too.
 x-member: &member
   image: localhost/etcd:1
+  restart: unless-stopped
   volumes: [/data]
-  healthcheck: { test: [CMD, etcdctl, endpoint, health], timeout: 2s }
+  healthcheck: { test: [CMD, etcdctl, endpoint, health], timeout: 2s, interval: 2s, retries: 30 }
 
 x-settings: &settings
   ETCD_DATA_DIR: /data/etcd

@@ -132,6 +132,13 @@ const BENCHMARKS: &[Benchmark] = &[
         run: rows::peer::run,
     },
     Benchmark {
+        name: "compose",
+        description: "up of ten compose services, against Docker",
+        needs: &[Root, Programs(&["micromamba", "iptables", "mmdebstrap"])],
+        peer: Some("Docker"),
+        run: rows::compose::run,
+    },
+    Benchmark {
         name: "thousand",
         description: "CPU time per node in clusters of 100 and 1,000",
         needs: &[Root, Memory(4)],

@@ -90,11 +90,14 @@ fn move_out(machine: &NodeMachine, spec: &NodeSpec, copies: &[&Volume]) -> Resul
         let copy = mounted.path().join("volumes").join(old.file_name());
         let mut current = spec.container.iter().flat_map(|container| &container.volumes);
         let new = current.find(|new| new.target == old.target && !new.tmpfs);
-        let destination = new.and_then(|new| host_source(machine, spec, new)).map(|source| match source {
-            (path, Sharing::Bind) => path.to_owned(),
-            (path, Sharing::Named | Sharing::External) => path.join(Sharing::DATA),
+        let destination = new.and_then(|new| match host_source(machine, spec, new)? {
+            (path, Sharing::Bind) => Some(path.to_owned()),
+            (path, Sharing::Named | Sharing::External) => Some(path.join(Sharing::DATA)),
+            // The nodes' copies may differ, so each is saved.
+            (_, Sharing::Cluster) => None,
         });
-        let stays_on_disk = new.is_some() && destination.is_none();
+        let stays_on_disk =
+            new.is_some_and(|new| new.sharing != Some(Sharing::Cluster)) && destination.is_none();
         let [is_copying, is_saved] = progress_files(machine, index);
         if stays_on_disk || !copy.exists() || is_empty(&copy) || is_saved.exists() {
             continue;

@@ -4,7 +4,7 @@
 use crate::{
     ClusterError, Layout, Record,
     error::{NodeProblem, RequestError},
-    state::record::Origin,
+    state::{record::Origin, shared_volumes},
 };
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -317,12 +317,16 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             mounts: spec
                 .mounts_of(node)
                 .map(|m| HostMount { source: inputs.record.base_dir.join(&m.source), read_only: m.read_only })
+                .chain(shared_directories(spec, node).map(|path| HostMount {
+                    source: shared_volumes::directory(&inputs.layout.dir(), &path),
+                    read_only: false,
+                }))
                 .collect(),
             dir,
         };
         nodes.push(DesiredNode {
             machine,
-            spec: node_spec(inputs, (node, place, &topology), engine, identity, part),
+            spec: node_spec(inputs, (node, place, &topology), &resolved, engine, identity, part),
             agent: SocketAddr::new(first_address(node), AGENT_PORT),
             data_disk: node.disks.iter().find(|d| d.stores_state()).map(|d| d.serial().to_owned()),
             after: spec.entry(&node.name).map(|entry| entry.after.clone()).unwrap_or_default(),
@@ -386,7 +390,8 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
     let parts = kubernetes(inputs)?;
     let mut member_parts = parts.iter();
     let mut specs = Vec::new();
-    for (node, place) in spec.resolve().iter().zip(&topology.nodes) {
+    let resolved = spec.resolve();
+    for (node, place) in resolved.iter().zip(&topology.nodes) {
         let Some(identity) = inputs.identities.get(&node.name) else {
             return Err(ClusterError::NoCertificate(node.name.clone()));
         };
@@ -394,7 +399,7 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
             true => (inputs.record.engine, member_parts.next()),
             false => (EngineKind::None, None),
         };
-        specs.push(node_spec(inputs, (node, place, &topology), engine, identity, part));
+        specs.push(node_spec(inputs, (node, place, &topology), &resolved, engine, identity, part));
     }
     Ok(specs)
 }
@@ -505,6 +510,12 @@ fn preseed(spec: &ClusterSpec, node: &ResolvedNode, facts: &EngineFacts) -> serd
     preseed
 }
 
+/// Returns the paths at which a node has the directories that it shares with other nodes.
+fn shared_directories(spec: &ClusterSpec, node: &ResolvedNode) -> impl Iterator<Item = String> {
+    let container = spec.roles.get(&node.role).and_then(|role| role.container.as_ref());
+    container.into_iter().flat_map(|container| container.shared_directories())
+}
+
 fn first_address(node: &ResolvedNode) -> IpAddr {
     node.nics.first().and_then(|n| n.addresses.first()).map_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpNet::addr)
 }
@@ -539,6 +550,7 @@ fn interface(nic: &ResolvedNic, place: &TopologyNode, all: &Topology) -> Interfa
 fn node_spec(
     inputs: &Inputs<'_>,
     (node, place, topology): (&ResolvedNode, &TopologyNode, &Topology),
+    all: &[ResolvedNode],
     engine: EngineKind,
     identity: &Identity,
     kubernetes: Option<&KubernetesSpec>,
@@ -601,7 +613,7 @@ fn node_spec(
             interfaces,
             nameservers,
             search: vec![stead_network::domain(&spec.name)],
-            hosts: spec.host_names(),
+            hosts: spec.host_names(node, all),
             routes: place.routes.clone(),
             forwards: place.forwards,
         },
@@ -613,6 +625,10 @@ fn node_spec(
         mounts: spec
             .mounts_of(node)
             .map(|m| NodeMount { target: m.target.clone().into(), read_only: m.read_only })
+            .chain(
+                shared_directories(spec, node)
+                    .map(|path| NodeMount { target: path.into(), read_only: false }),
+            )
             .collect(),
         root: match node.persistent_root {
             true => RootUpper::Disk(disk_of(DiskRole::Data).unwrap_or_else(|| DATA_SERIAL.to_owned())),

@@ -14,6 +14,7 @@
 //!   <cluster>.backup.tar            the same for each of several Kubernetes clusters
 //!   [etcd-]before-restore-<n>.tar   the database that a restore replaced
 //!   loaded-images/  the archives of `stead image load`
+//!   shared/         the volumes that several nodes share
 //!   snapshot.json   the snapshot that the cluster was created from
 //!   keys-rotating   an empty file that is renamed to keys-rotated once the engine no longer has a snapshot's keys
 //! ```

@@ -10,4 +10,5 @@ pub mod origin;
 pub mod previous_logs;
 pub(crate) mod record;
 pub mod retired;
+pub mod shared_volumes;
 pub mod volumes;

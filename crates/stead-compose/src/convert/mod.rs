@@ -1,8 +1,15 @@
-//! Converts a project and its images to a cluster file, and derives the probes of a test.
+//! Converts a project and its images to a cluster file.
 
-use super::{Condition, Project, Purpose, Service, Storage, service::label};
-use ipnet::Ipv4Net;
-use serde_json::json;
+mod networks;
+mod probes;
+mod programs;
+mod volumes;
+
+pub use probes::Probe;
+
+use crate::{Condition, Networking, Project, Service};
+use networks::Networks;
+use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
@@ -11,32 +18,45 @@ use std::{
 use stead_cluster_file::ClusterSpec;
 use stead_core::{Bytes, KeyError, NodeName};
 use stead_spec::{
-    node::{Container, Volume},
-    privileges::{Capabilities, Privileges},
-    program::{ImageSettings, NodeImage, Program},
-    recipe::{self, Readiness, Restart},
+    Backend,
+    node::{Container, NetworkUse, Process, Volume},
+    program::{ImageSettings, NodeImage},
 };
+use volumes::Volumes;
 
 /// The disk is a sparse file, which takes only the space that the node uses.
 const DISK_SIZE: Bytes = Bytes::gib(8);
-const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 88, 0, 0), 20);
-/// Docker sets this, so that a service needs no capability to listen on any port.
-const LOWEST_PORT: &str = "net.ipv4.ip_unprivileged_port_start";
-const MAX_PROGRAM_NAME_BYTES: usize = 48;
-
-/// What a test can observe of a node without a client.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Probe {
-    pub node: NodeName,
-    pub ports: Vec<u16>,
-    pub timeout_us: Option<u64>,
-}
+/// What a VM's kernel and agent need, in addition to the limit of its service.
+const VM_OVERHEAD: Bytes = Bytes::mib(256);
+/// Docker sets these, so that a service needs no capability to listen on any port, or to ping.
+const SYSCTLS: [(&str, &str); 2] =
+    [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
+const DNS_PORT: u16 = 53;
 
 /// The node images by the names of the services.
 type Images = BTreeMap<String, NodeImage>;
 
+/// What a project's cluster is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Named volumes and bind mounts are files of this host.
+    Up,
+    /// Nodes write only to the cluster's own storage, so that faults reach the files and runs do not affect each other.
+    Test,
+}
+
+/// Where a project's files are. Both paths are absolute.
+#[derive(Debug, Clone, Copy)]
+pub struct Storage<'a> {
+    pub purpose: Purpose,
+    /// The directory that has a directory for each named volume.
+    pub volumes: &'a Path,
+    /// The directory of the compose file.
+    pub directory: &'a Path,
+}
+
 impl Service {
-    pub(super) fn node_names(&self) -> Vec<NodeName> {
+    pub(crate) fn node_names(&self) -> Vec<NodeName> {
         match self.replicas {
             1 => vec![self.role.clone()],
             count => {
@@ -45,175 +65,89 @@ impl Service {
         }
     }
 
-    /// Returns the last part of the image's name. Nodes with one image share it, so that one fault can hit all of them.
-    fn program_name(&self) -> String {
-        let last = self.image.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-        let name = label(last.split([':', '@', '.']).next().unwrap_or_default(), MAX_PROGRAM_NAME_BYTES);
-        // The node's own log is named `node`.
-        if name.is_empty() || name == "node" { "main".to_owned() } else { name }
+    fn error(&self, key: &str, reason: impl ToString) -> KeyError {
+        KeyError::new(format!("services.{}.{key}", self.name), reason)
     }
 
-    fn program(&self, image: &ImageSettings) -> Program {
-        let mut program =
-            Program::of_image(&image.config, self.entrypoint.as_deref(), self.command.as_deref());
-        let hostname = self.hostname.clone().unwrap_or_else(|| "$(STEAD_NODE)".to_owned());
-        program.environment.insert("HOSTNAME".to_owned(), hostname);
-        program.environment.extend(self.environment.clone());
-        Program {
-            user: self.user.clone().unwrap_or(program.user),
-            directory: self.working_dir.clone().unwrap_or(program.directory),
-            stop_signal: self.stop_signal.clone().or(program.stop_signal),
-            groups: self.group_add.clone(),
-            limits: self.ulimits.clone(),
-            privileges: Some(self.privileges),
-            ..program
-        }
-    }
-
-    fn health_command(&self, image: &ImageSettings) -> Option<Vec<String>> {
-        let test = if self.health.test.is_empty() { &image.health_test } else { &self.health.test };
-        let (kind, words) = test.split_first()?;
-        match kind.as_str() {
-            "CMD" => Some(words.to_vec()),
-            "CMD-SHELL" => Some([&["/bin/sh".to_owned(), "-c".to_owned()], words].concat()),
-            _ => None,
-        }
-    }
-
-    /// Returns the node's services: the container's program, and then its hooks.
-    fn node_services(&self, image: &ImageSettings, is_job: bool) -> Result<Vec<recipe::Service>, KeyError> {
-        let program = self.program(image);
-        if program.command.is_empty() {
-            return Err(
-                self.error("image", "the image has no entrypoint or command, so the service needs `command`")
-            );
-        }
-        let launch = |command| Program { command, ..program.clone() }.launch_command("as");
-        let health = self.health_command(image).map(|command| Readiness::Command(launch(command)));
-        let mut services = vec![recipe::Service {
-            command: program.launch_command("as"),
-            environment: program.environment.clone(),
-            // Without a restart, a test could not show whether a service survives being killed.
-            restart: if self.always_restarts && !is_job { Restart::Always } else { Restart::OnFailure },
-            ready: if is_job { Some(Readiness::Exit) } else { health },
-            stop_signal: program.stop_signal.clone().filter(|signal| recipe::is_signal(signal)),
-            stop_timeout_s: Some(self.stop_seconds.max(1)),
-            ..recipe::Service::new(&self.program_name(), [])
-        }];
-        for (index, hook) in self.post_start.iter().enumerate() {
-            let capabilities =
-                if hook.is_privileged { Capabilities::ALL } else { self.privileges.capabilities };
-            let hook_program = Program {
-                privileges: Some(Privileges { capabilities, ..self.privileges }),
-                command: hook.command.clone(),
-                user: hook.user.clone().unwrap_or_else(|| program.user.clone()),
-                directory: hook.working_dir.clone().unwrap_or_else(|| program.directory.clone()),
-                ..program.clone()
-            };
-            services.push(recipe::Service {
-                command: hook_program.launch_command("as"),
-                environment: program
-                    .environment
-                    .clone()
-                    .into_iter()
-                    .chain(hook.environment.clone())
-                    .collect(),
-                // The first hook cannot wait for the health check, which may need it.
-                after: services[1..].last().map(|previous| previous.name.clone()).into_iter().collect(),
-                restart: Restart::OnFailure,
-                ready: Some(Readiness::Exit),
-                ..recipe::Service::new(&format!("post-start.{}", index + 1), [])
-            });
-        }
-        Ok(services)
-    }
-
-    /// Adds the image's volumes to those of the file.
-    fn container(
-        &self,
-        image: &ImageSettings,
-        mut volumes: Vec<Volume>,
-        secrets: &BTreeSet<String>,
-    ) -> Container {
-        for target in image.volumes.iter().filter(|target| Volume::check_target(target).is_ok()) {
-            if volumes.iter().all(|volume| Path::new(&volume.target) != Path::new(target)) {
-                volumes.push(Volume { target: target.clone(), ..Volume::default() });
-            }
-        }
+    /// Returns the secrets that a node's settings contain.
+    fn used_secrets(&self, volumes: &[Volume], secrets: &BTreeSet<String>) -> Vec<String> {
         let commands = self.entrypoint.iter().chain(&self.command).chain([&self.health.test]);
         let hooks =
             self.post_start.iter().flat_map(|hook| hook.command.iter().chain(hook.environment.values()));
-        let words = Vec::from_iter(commands.flatten().chain(hooks).chain(self.environment.values()));
-        let is_used = |secret: &&String| words.iter().any(|word| word.contains(*secret));
-        Container { volumes, secrets: secrets.iter().filter(is_used).cloned().collect() }
+        let files = volumes.iter().filter_map(|volume| Some(&volume.file.as_ref()?.content));
+        let words =
+            Vec::from_iter(commands.flatten().chain(hooks).chain(self.environment.values()).chain(files));
+        secrets.iter().filter(|secret| words.iter().any(|word| word.contains(*secret))).cloned().collect()
     }
 
-    fn error(&self, key: &str, reason: impl ToString) -> KeyError {
-        KeyError::new(format!("services.{}.{key}", self.name), reason)
+    /// Such a service could not listen on all addresses beside the node's DNS server.
+    fn serves_dns(&self, image: &ImageSettings) -> bool {
+        let mut ports = self.ports.iter().map(|port| &port.target).chain(&self.expose).chain(&image.ports);
+        ports.any(|port| *port == DNS_PORT)
+    }
+
+    /// Returns the entries of `publish` for one replica.
+    fn published(&self, replica: usize, node: &NodeName) -> impl Iterator<Item = String> {
+        self.ports.iter().map(move |port| {
+            let host_ip = port.host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
+            let listen = SocketAddr::new(host_ip, if replica == 0 { port.published } else { 0 });
+            format!("{listen}:{node}:{}{}", port.target, if port.udp { "/udp" } else { "" })
+        })
     }
 }
 
 impl Project {
+    /// Returns what keeps the services from running, each with the name of its service.
+    pub fn refusals(&self) -> Vec<(&str, KeyError)> {
+        let mut refusals = Vec::new();
+        for service in self.services.iter().filter(|service| service.replicas > 0) {
+            let is_in_vm = self.lender_of(service).is_some() && self.backend.is_some_and(Backend::has_kernel);
+            let in_vm = is_in_vm
+                .then(|| service.error("network_mode", "Stead cannot reproduce a shared network in VMs"));
+            refusals.extend(
+                service.refusals.iter().cloned().chain(in_vm).map(|error| (service.name.as_str(), error)),
+            );
+        }
+        refusals
+    }
+
     /// `images` must have an entry for each service. An error has a key of the compose file.
     pub fn cluster(&self, images: &Images, storage: Storage<'_>) -> Result<ClusterSpec, KeyError> {
-        if let Some(error) = self.only_in_tests.first().filter(|_| storage.purpose == Purpose::Up) {
-            return Err(error.clone());
+        let only_in_tests = self.only_in_tests.first().filter(|_| storage.purpose == Purpose::Up).cloned();
+        if let Some(error) = self.refusals().into_iter().map(|(_, error)| error).chain(only_in_tests).next() {
+            return Err(error);
         }
-        let subnet = self.subnet.unwrap_or(DEFAULT_SUBNET);
-        let fixed: BTreeSet<Ipv4Addr> = self.services.iter().filter_map(|service| service.address).collect();
-        // The first address is the host's.
-        let mut free = subnet.hosts().skip(1).filter(|address| !fixed.contains(address));
-        let waits = self.waits(images)?;
+        let (networks, volumes, waits) =
+            (Networks::plan(self)?, Volumes::plan(self, images, storage), self.waits(images)?);
         let mut roles = serde_json::Map::new();
         let (mut nodes, mut mounts, mut publish) = (Vec::new(), Vec::new(), Vec::new());
-
         for (service, image) in self.running(images) {
-            let is_job = self.is_job(service);
-            let volumes = self.node_volumes(service, storage, &mut mounts);
-            let mut sysctls = service.sysctls.clone();
-            sysctls.entry(LOWEST_PORT.to_owned()).or_insert_with(|| "0".to_owned());
-            let role = json!({
-                "image": image.name,
-                "container": service.container(&image.settings, volumes, &self.secrets),
-                "services": service.node_services(&image.settings, is_job)?,
-                "sysctl": sysctls,
-                "machine": { "memory": service.memory, "cpus": service.cpus },
-                // Random faults leave a job alone. A role that is named `router` must not become one.
-                "engine": !is_job,
-                "forwards": false,
-            });
-            roles.insert(service.role.to_string(), role);
+            let container =
+                self.container(service, &image.settings, volumes.of(service, &mut mounts), &networks);
+            roles.insert(service.role.to_string(), self.role(service, image, &container)?);
             for (replica, name) in service.node_names().into_iter().enumerate() {
-                let address = service.address.or_else(|| free.next());
-                let address = address
-                    .ok_or_else(|| service.error("networks", format!("{subnet} has no free address")))?;
-                for port in &service.ports {
-                    let host_ip = port.host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
-                    let listen = SocketAddr::new(host_ip, if replica == 0 { port.published } else { 0 });
-                    publish.push(format!(
-                        "{listen}:{name}:{}{}",
-                        port.target,
-                        if port.udp { "/udp" } else { "" }
-                    ));
-                }
+                publish.extend(service.published(replica, &name));
                 nodes.push(json!({
                     "name": name,
                     "role": service.role,
-                    "hostname": service.hostname,
-                    "aliases": service.aliases,
-                    "addresses": [address],
+                    "hostname": self.hostname(service),
+                    "aliases": self.aliases(service, replica, &name),
+                    "network_aliases": networks.aliases(service),
+                    "addresses": networks.addresses(&name),
+                    "routes": networks.routes(service, &name),
                     "after": waits.get(service.name.as_str()),
                 }));
             }
         }
         publish.dedup();
 
+        let disk = json!({ "name": "data", "size": DISK_SIZE, "role": "data" });
         let file = json!({
             "name": self.name,
             "image": self.running(images).next().map(|(_, image)| &image.name),
             "engine": "none",
-            "machine": { "persistent_root": true, "disks": [{ "name": "data", "size": DISK_SIZE, "role": "data" }] },
-            "networks": [{ "name": "lan", "ipv4": subnet, "dhcp": false }],
+            "machine": { "backend": self.backend, "persistent_root": true, "disks": [disk] },
+            "networks": networks.to_json(),
             "nodes": nodes,
             "roles": roles,
             "mounts": mounts,
@@ -225,34 +159,85 @@ impl Project {
         })
     }
 
-    /// Returns a probe for each node that has a health check or a port, except jobs.
-    pub fn probes(&self, images: &Images) -> Vec<Probe> {
-        // An image's ports are the last resort, because a client or a set-up script often shares the server's image.
-        let of_file = self.probes_with(images, false);
-        if of_file.is_empty() { self.probes_with(images, true) } else { of_file }
+    fn role(&self, service: &Service, image: &NodeImage, container: &Container) -> Result<Value, KeyError> {
+        let is_job = self.is_job(service);
+        let mut sysctls = BTreeMap::from(SYSCTLS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        sysctls.extend(service.sysctls.clone());
+        let mut machine = json!({});
+        if self.backend.is_none_or(Backend::has_kernel) {
+            let memory = service
+                .memory
+                .map(|limit| Bytes(limit.0.saturating_add(VM_OVERHEAD.0).next_multiple_of(1 << 20)));
+            machine =
+                json!({ "memory": memory, "cpus": service.millicpus.map(|count| count.div_ceil(1000)) });
+        }
+        Ok(json!({
+            "image": image.name,
+            "container": container,
+            "services": service.node_services(&image.settings, self.hostname(service).as_deref(), is_job)?,
+            "sysctl": sysctls,
+            "machine": machine,
+            // Random faults leave a job alone. A role that is named `router` must not become one.
+            "engine": !is_job,
+            "forwards": false,
+        }))
     }
 
-    fn probes_with(&self, images: &Images, has_ports_of_images: bool) -> Vec<Probe> {
-        let mut probes = Vec::new();
-        for (service, image) in self.running(images).filter(|(service, _)| !self.is_job(service)) {
-            let mut ports: BTreeSet<u16> =
-                service.ports.iter().filter(|port| !port.udp).map(|port| port.target).collect();
-            ports.extend(&service.expose);
-            ports.extend(image.settings.ports.iter().filter(|port| has_ports_of_images && **port > 0));
-            let ports = Vec::from_iter(ports);
-            if !ports.is_empty() || service.health_command(&image.settings).is_some() {
-                let probe =
-                    |node| Probe { node, ports: ports.clone(), timeout_us: service.health.timeout_us };
-                probes.extend(service.node_names().into_iter().map(probe));
-            }
+    fn container(
+        &self,
+        service: &Service,
+        image: &ImageSettings,
+        volumes: Vec<Volume>,
+        networks: &Networks<'_>,
+    ) -> Container {
+        let is_lender =
+            self.services.iter().any(|other| self.lender_of(other).is_some_and(|it| it.name == service.name));
+        let network = match self.lender_of(service) {
+            Some(lender) => Some(NetworkUse::Borrows(lender.role.to_string())),
+            None if service.networking == Networking::None => Some(NetworkUse::None),
+            None => is_lender.then(|| NetworkUse::Lends(service.role.to_string())),
+        };
+        let Service { init, read_only, stdin_open, memory, millicpus, pids, .. } = *service;
+        let is_awaited = self
+            .services
+            .iter()
+            .any(|other| other.depends_on.get(&service.name) == Some(&Condition::Healthy));
+        Container {
+            secrets: service.used_secrets(&volumes, &self.secrets),
+            volumes,
+            process: Some(Process { init, read_only, stdin_open, memory, millicpus, pids, network }),
+            hosts: networks.hosts(service),
+            dns: (!service.serves_dns(image)).then(|| service.dns.clone()),
+            health: service.health_timing(image, is_awaited),
+            max_restarts: service.restart.max_restarts.filter(|_| !self.is_job(service)),
         }
-        probes
+    }
+
+    fn hostname(&self, service: &Service) -> Option<String> {
+        service.hostname.clone().filter(|_| self.lender_of(service).is_none())
+    }
+
+    /// Returns the names that a replica has on all its networks.
+    fn aliases(&self, service: &Service, replica: usize, node: &NodeName) -> BTreeSet<String> {
+        let of_docker = || format!("{}-{}-{}", self.full_name, service.name, replica + 1);
+        let names = [
+            service.name.clone(),
+            node.to_string(),
+            service.container_name.clone().unwrap_or_else(of_docker),
+        ];
+        names
+            .into_iter()
+            .filter(|name| service.attachments().is_some() && stead_core::text::is_host_name(name))
+            .collect()
     }
 
     /// Returns why the project lacks a node of its earlier cluster although the file still has that container.
     pub fn reason_for_missing(&self, node: &NodeName, role: &NodeName) -> Option<&'static str> {
         let Some(service) = self.services.iter().find(|service| service.role == *role) else {
-            return self.inactive.contains(role.as_str()).then_some("its service's profile is not selected");
+            return self
+                .inactive
+                .contains(role.as_str())
+                .then_some("its service is skipped, or its profile is not selected");
         };
         let is_renamed = match service.replicas {
             0 => false,
@@ -262,9 +247,13 @@ impl Project {
         is_renamed.then_some("the new number of replicas changes its name")
     }
 
-    /// Returns the longest time that a health check allows for a start.
-    pub fn start_period_us(&self) -> u64 {
-        self.services.iter().map(|service| service.health.start_period_us).max().unwrap_or(0)
+    fn service(&self, name: &str) -> Option<&Service> {
+        self.services.iter().find(|service| service.name == name)
+    }
+
+    /// Returns the service whose network this one uses.
+    fn lender_of(&self, service: &Service) -> Option<&Service> {
+        if let Networking::Service(name) = &service.networking { self.service(name) } else { None }
     }
 
     fn running<'a>(&'a self, images: &'a Images) -> impl Iterator<Item = (&'a Service, &'a NodeImage)> {

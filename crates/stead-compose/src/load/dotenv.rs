@@ -7,12 +7,13 @@ use stead_core::text::MAX_TEXT_BYTES;
 /// A value can refer to the outer variables, and then to the file's earlier lines.
 struct Scope<'a> {
     outer: &'a dyn Variables,
+    earlier: &'a BTreeMap<String, String>,
     values: BTreeMap<String, String>,
 }
 
 impl Variables for Scope<'_> {
     fn get(&self, name: &str) -> Option<String> {
-        self.outer.get(name).or_else(|| self.values.get(name).cloned())
+        self.outer.get(name).or_else(|| self.values.get(name).or(self.earlier.get(name)).cloned())
     }
 
     fn report_unset(&self, name: &str) {
@@ -21,9 +22,18 @@ impl Variables for Scope<'_> {
 }
 
 /// An error starts with its line, and never quotes a value.
-pub(super) fn parse(text: &str, outer: &dyn Variables) -> Result<BTreeMap<String, String>, String> {
+pub(crate) fn parse(text: &str, outer: &dyn Variables) -> Result<BTreeMap<String, String>, String> {
+    parse_after(text, outer, &BTreeMap::new())
+}
+
+/// Like [`parse`], for a file that can also refer to the variables of `earlier` files.
+pub(crate) fn parse_after(
+    text: &str,
+    outer: &dyn Variables,
+    earlier: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, String> {
     let text = text.replace("\r\n", "\n");
-    let mut scope = Scope { outer, values: BTreeMap::new() };
+    let mut scope = Scope { outer, earlier, values: BTreeMap::new() };
     let mut rest = text.trim_start();
     let mut bytes = 0;
     while !rest.is_empty() {
@@ -53,6 +63,24 @@ pub(super) fn parse(text: &str, outer: &dyn Variables) -> Result<BTreeMap<String
         rest = after.trim_start();
     }
     Ok(scope.values)
+}
+
+/// Parses a file with `format: raw`, whose values have no quotes, comments or variables.
+pub(crate) fn parse_raw(text: &str, outer: &dyn Variables) -> Result<BTreeMap<String, String>, String> {
+    let mut values = BTreeMap::new();
+    for (number, line) in (1..).zip(text.lines().map(str::trim_start)) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let (name, value) = line
+            .split_once('=')
+            .map_or_else(|| (line, outer.get(line)), |(name, value)| (name, Some(value.to_owned())));
+        if name.is_empty() || name.contains(char::is_whitespace) {
+            return Err(format!("line {number}: expected NAME=VALUE"));
+        }
+        values.extend(value.map(|value| (name.to_owned(), value)));
+    }
+    Ok(values)
 }
 
 /// Returns the value at the start of `text`, and the rest. A quoted value can have several lines.

@@ -6,13 +6,13 @@ use stead_core::text::MAX_TEXT_BYTES;
 const MAX_DEPTH: usize = 16;
 
 /// Gives values to variables.
-pub(super) trait Variables {
+pub(crate) trait Variables {
     fn get(&self, name: &str) -> Option<String>;
     /// Called for a variable without a value and a default, which becomes empty.
     fn report_unset(&self, name: &str);
 }
 
-pub(super) fn interpolate(text: &str, variables: &dyn Variables) -> Result<String, String> {
+pub(crate) fn interpolate(text: &str, variables: &dyn Variables) -> Result<String, String> {
     expand(text, variables, 0)
 }
 

@@ -1,11 +1,7 @@
 //! A value of the compose file together with its key, so that each error and warning names its place.
 
-use super::{
-    Surroundings,
-    interpolation::{Variables, interpolate},
-    values,
-};
-use serde_json::Value;
+use super::values;
+use crate::load::{Document, Environment, MAX_TOTAL_BYTES, Node, Value, interpolation::Variables};
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -13,25 +9,20 @@ use std::{
 };
 use stead_core::{
     KeyError,
-    redaction::is_secret_variable,
-    text::{MAX_ENTRIES, MAX_TEXT_BYTES, check_count},
+    text::{MAX_ENTRIES, check_count},
 };
-
-/// The limit for all texts of a project together, after variables have been replaced.
-const MAX_TOTAL_BYTES: usize = 4 * MAX_TEXT_BYTES;
 
 pub(super) type Result<T> = std::result::Result<T, KeyError>;
 
-/// The state of reading one file.
+/// The state of reading one project.
 pub(super) struct Reader<'a> {
-    pub host: &'a dyn Surroundings,
-    /// The variables of `.env`, and the project's name.
-    pub defaults: RefCell<BTreeMap<String, String>>,
-    pub unset: RefCell<BTreeSet<String>>,
+    document: &'a Document,
+    pub environment: &'a Environment<'a>,
     pub warnings: RefCell<Vec<KeyError>>,
     pub test_warnings: RefCell<Vec<KeyError>>,
     pub only_in_tests: RefCell<Vec<KeyError>>,
-    pub secrets: RefCell<BTreeSet<String>>,
+    /// Those of the service that is being read.
+    pub refusals: RefCell<Vec<KeyError>>,
     /// The keys that have been looked up. Any other has no effect.
     seen: RefCell<BTreeSet<String>>,
     bytes: Cell<usize>,
@@ -40,42 +31,27 @@ pub(super) struct Reader<'a> {
 #[derive(Clone)]
 pub(super) struct Entry<'a> {
     pub reader: &'a Reader<'a>,
-    /// The path from the top of the file, such as `services.db.ports[0]`.
+    /// The path from the top of the merged files, such as `services.db.ports[0]`.
     pub key: String,
-    value: &'a Value,
+    node: &'a Node,
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(host: &'a dyn Surroundings) -> Self {
+    pub fn new(document: &'a Document, environment: &'a Environment<'a>) -> Self {
         Self {
-            host,
-            defaults: RefCell::default(),
-            unset: RefCell::default(),
+            document,
+            environment,
             warnings: RefCell::default(),
             test_warnings: RefCell::default(),
             only_in_tests: RefCell::default(),
-            secrets: RefCell::default(),
+            refusals: RefCell::default(),
             seen: RefCell::default(),
             bytes: Cell::new(0),
         }
     }
 
-    pub fn top(&'a self, value: &'a Value) -> Entry<'a> {
-        Entry { reader: self, key: String::new(), value }
-    }
-}
-
-impl Variables for Reader<'_> {
-    fn get(&self, name: &str) -> Option<String> {
-        let value = self.host.variable(name).or_else(|| self.defaults.borrow().get(name).cloned())?;
-        if is_secret_variable(name) && !value.is_empty() {
-            self.secrets.borrow_mut().insert(value.clone());
-        }
-        Some(value)
-    }
-
-    fn report_unset(&self, name: &str) {
-        self.unset.borrow_mut().insert(name.to_owned());
+    pub fn top(&'a self) -> Entry<'a> {
+        Entry { reader: self, key: String::new(), node: &self.document.top }
     }
 }
 
@@ -94,24 +70,50 @@ impl<'a> Entry<'a> {
         self.reader.test_warnings.borrow_mut().push(self.error(reason));
     }
 
+    /// Keeps the service from running, because Stead cannot give it this.
+    pub fn refuse(&self, what: &str) {
+        self.reader.refusals.borrow_mut().push(self.error(format!("Stead cannot reproduce {what}")));
+    }
+
     pub fn is_mapping(&self) -> bool {
-        self.value.is_object()
+        matches!(self.node.value, Value::Map(_))
     }
 
     pub fn is_list(&self) -> bool {
-        self.value.is_array()
+        matches!(self.node.value, Value::List(_))
     }
 
-    fn child(&self, name: &str, value: &'a Value) -> Self {
+    fn child(&self, name: &str, node: &'a Node) -> Self {
         let key = if self.key.is_empty() { name.to_owned() } else { format!("{}.{name}", self.key) };
-        Self { reader: self.reader, key, value }
+        Self { reader: self.reader, key, node }
     }
 
     /// Returns the value of a key, unless it is missing or null.
     pub fn get(&self, name: &str) -> Option<Self> {
-        let child = self.child(name, self.value.get(name)?);
+        let child = self.child(name, self.node.get(name)?);
         self.reader.seen.borrow_mut().insert(child.key.clone());
-        (!child.value.is_null()).then_some(child)
+        (child.node.value != Value::Null).then_some(child)
+    }
+
+    /// Accepts keys that make no difference to what a service does.
+    pub fn ignore(&self, names: &[&str]) {
+        for name in names {
+            self.get(name);
+        }
+    }
+
+    /// Returns false if the key is missing.
+    pub fn is_set(&self, name: &str) -> Result<bool> {
+        Ok(self.read(name, Self::flag)? == Some(true))
+    }
+
+    /// Returns a path that this value has, as the project's first file would have to write it.
+    pub fn resolve(&self, path: &str) -> String {
+        self.reader.document.sources[self.node.source].path(path)
+    }
+
+    pub fn path(&self) -> Result<String> {
+        Ok(self.resolve(&self.text()?))
     }
 
     pub fn require(&self, name: &str) -> Result<Self> {
@@ -125,8 +127,8 @@ impl<'a> Entry<'a> {
 
     /// Warns of each key of this mapping that has not been looked up, except extensions.
     pub fn warn_of_other_keys(&self) {
-        for (name, value) in self.value.as_object().into_iter().flatten() {
-            let child = self.child(name, value);
+        for (name, node) in self.node.fields() {
+            let child = self.child(name, node);
             if !name.starts_with("x-") && !self.reader.seen.borrow().contains(&child.key) {
                 child.warn(format!("`{name}` has no effect"));
             }
@@ -134,7 +136,7 @@ impl<'a> Entry<'a> {
     }
 
     pub fn fields(&self) -> Result<Vec<(&'a str, Self)>> {
-        let fields = self.value.as_object().ok_or_else(|| self.error("expected a mapping"))?;
+        let Value::Map(fields) = &self.node.value else { return Err(self.error("expected a mapping")) };
         check_count(&self.key, "keys", fields.len(), MAX_ENTRIES)?;
         Ok(fields.iter().map(|(name, value)| (name.as_str(), self.child(name, value))).collect())
     }
@@ -142,10 +144,9 @@ impl<'a> Entry<'a> {
     /// Returns the items of the list with this key. A single value counts as a list.
     pub fn items(&self, name: &str) -> Result<Vec<Self>> {
         let Some(list) = self.get(name) else { return Ok(Vec::new()) };
-        let Some(items) = list.value.as_array() else { return Ok(vec![list]) };
+        let Value::List(items) = &list.node.value else { return Ok(vec![list]) };
         check_count(&list.key, "entries", items.len(), MAX_ENTRIES)?;
-        let item =
-            |(index, value)| Self { reader: self.reader, key: format!("{}[{index}]", list.key), value };
+        let item = |(index, node)| Self { reader: self.reader, key: format!("{}[{index}]", list.key), node };
         Ok(items.iter().enumerate().map(item).collect())
     }
 
@@ -153,16 +154,10 @@ impl<'a> Entry<'a> {
         self.items(name)?.iter().map(Self::text).collect()
     }
 
-    /// Returns a scalar, with its variables replaced.
     pub fn text(&self) -> Result<String> {
-        let text = match self.value {
-            Value::String(text) => interpolate(text, self.reader).map_err(|reason| self.error(reason))?,
-            Value::Number(number) if number.is_f64() => number.as_f64().unwrap_or_default().to_string(),
-            Value::Number(_) | Value::Bool(_) => self.value.to_string(),
-            Value::Null | Value::Array(_) | Value::Object(_) => return Err(self.error("expected a string")),
-        };
-        self.account(&text)?;
-        Ok(text)
+        let text = self.node.text().ok_or_else(|| self.error("expected a string"))?;
+        self.account(text)?;
+        Ok(text.to_owned())
     }
 
     /// Checks a text that becomes a part of the project.
@@ -224,13 +219,14 @@ impl<'a> Entry<'a> {
             if name.is_empty() || name.contains(['=', '\0']) {
                 return Err(entry.error(format!("{name:?} is not a valid name")));
             }
-            let value = value.or_else(|| self.reader.get(name));
+            let value = value.or_else(|| self.reader.environment.get(name));
+            entry.account(value.as_deref().unwrap_or_default())?;
             result.insert(name.to_owned(), value);
             Ok(())
         };
         if let Some(mapping) = self.get(name).filter(Self::is_mapping) {
             for (name, entry) in mapping.fields()? {
-                let value = (!entry.value.is_null()).then(|| entry.text()).transpose()?;
+                let value = (entry.node.value != Value::Null).then(|| entry.text()).transpose()?;
                 assign(&entry, name, value)?;
             }
         } else {

@@ -1,21 +1,32 @@
-//! Reads the file as a whole: its variables, its active services and their order, and what the services share.
+//! Reads the merged files as a whole: the active services and their order, and what the services share.
 
-use super::{
-    Project, Service, Surroundings, dotenv,
-    entry::{Entry, Reader, Result},
-    interpolation::Variables,
-    service::{self, FLATTEN, MAX_ROLE_BYTES},
-    volumes,
+mod build;
+mod entry;
+mod host_access;
+mod mounts;
+mod networks;
+mod ports;
+mod privileges;
+mod resources;
+mod service;
+pub(crate) mod values;
+mod volumes;
+
+pub(crate) use service::label;
+
+use crate::{
+    BACKEND_VARIABLE, Project, SKIP_VARIABLE, Service, Surroundings,
+    load::{self, Document, Loaded, interpolation::Variables},
 };
-use ipnet::Ipv4Net;
-use serde_json::Value;
+use entry::{Entry, Reader, Result};
+use service::MAX_ROLE_BYTES;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
-    path::Path,
+    sync::Arc,
 };
 use stead_cluster_file::MAX_NODES;
 use stead_core::{ClusterName, KeyError, SpecError, text};
+use stead_spec::Backend;
 
 const MAX_CLUSTER_NAME_BYTES: usize = 32;
 
@@ -32,93 +43,78 @@ pub fn is_compose_file(yaml: &str) -> bool {
 }
 
 impl Project {
-    /// Parses a compose file. `file` is its name in errors.
+    /// Parses a compose file, and the files that it brings in. `file` is its name in errors.
     pub fn read(file: &str, yaml: &str, host: &dyn Surroundings) -> std::result::Result<Self, SpecError> {
-        let document: Value = text::from_yaml_untyped(file, yaml)?;
-        let reader = Reader::new(host);
-        read_project(&reader.top(&document))
-            .map_err(|error| SpecError::for_key(file, yaml, &error.key, error.reason))
+        let Loaded { document, environment, name, is_named, warnings } = load::load(file, yaml, host)?;
+        let document = Arc::new(document);
+        let reader = Reader::new(&document, &environment);
+        reader.warnings.replace(warnings);
+        read_project(&reader.top(), name, is_named, &document).map_err(|error| document.locate(error))
     }
 }
 
-fn read_project(top: &Entry<'_>) -> Result<Project> {
+fn read_project(top: &Entry<'_>, name: String, is_named: bool, document: &Arc<Document>) -> Result<Project> {
     let reader = top.reader;
-    if let Some(include) = top.get("include") {
-        return Err(include.error(format!("`include` {FLATTEN}")));
-    }
-    load_dotenv(reader)?;
-    let given_name = given_name(top)?;
-    let is_named = given_name.is_some();
-    let name = project_name(given_name.unwrap_or_else(|| reader.host.directory_name()));
-    reader.defaults.borrow_mut().insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
-
     let section = top.require("services")?;
+    let skipped = reader.environment.list(SKIP_VARIABLE, ",");
+    if let Some(unknown) = skipped.iter().find(|name| section.get(name).is_none()) {
+        return Err(KeyError::new(
+            SKIP_VARIABLE,
+            format!("{SKIP_VARIABLE} names {unknown}, which is not a service"),
+        ));
+    }
     let mut services = Vec::new();
-    let mut networks = Vec::new();
     let mut inactive = BTreeSet::new();
     for (service, entry) in section.fields()? {
-        if service::is_active(&entry)? {
+        if service::is_active(&entry)? && !skipped.iter().any(|name| name == service) {
             services.push(service::read(service, &entry, top, &name)?);
-            networks.push(network_names(&entry)?);
         } else {
-            inactive.insert(service::label(service, MAX_ROLE_BYTES));
+            inactive.insert(label(service, MAX_ROLE_BYTES));
         }
+    }
+    for service in &mut services {
+        service.depends_on.retain(|name, _| !skipped.contains(name));
+        service.volumes_from.retain(|(name, _)| !skipped.contains(name));
     }
     check_nodes(&section, &services)?;
     check_published_ports(&services)?;
-    warn_of_separate_networks(top, &networks);
     let volumes = volumes::read(top, &services)?;
-    let subnet = subnet(top, &services)?;
-    for key in ["version", "configs", "secrets"] {
-        top.get(key);
-    }
+    let networks = networks::read(top, &services)?;
+    top.ignore(&["version", "name", "configs", "secrets"]);
     top.warn_of_other_keys();
 
     let mut warnings = reader.warnings.take();
-    let unset = reader.unset.take().into_iter();
+    let unset = reader.environment.unset.take().into_iter();
     warnings.extend(
         unset.map(|name| KeyError::new("", format!("the variable {name} is not set, and counts as empty"))),
     );
-    let label = service::label(&name, MAX_CLUSTER_NAME_BYTES);
-    let full_name = name;
-    let name = ClusterName::new(label).or_else(|_| ClusterName::new("compose"));
-    let name = name.map_err(|error| KeyError::new("name", error.to_string()))?;
+    let cluster =
+        ClusterName::new(label(&name, MAX_CLUSTER_NAME_BYTES)).or_else(|_| ClusterName::new("compose"));
     Ok(Project {
-        name,
-        full_name,
+        name: cluster.map_err(|error| KeyError::new("name", error.to_string()))?,
+        full_name: name,
         is_named,
         services: in_start_order(services)?,
         inactive,
-        subnet,
+        networks,
         volumes,
-        secrets: reader.secrets.take(),
+        backend: backend(reader)?,
+        secrets: reader.environment.secrets.take(),
         warnings,
         test_warnings: reader.test_warnings.take(),
         only_in_tests: reader.only_in_tests.take(),
+        document: Arc::clone(document),
     })
 }
 
-fn load_dotenv(reader: &Reader<'_>) -> Result<()> {
-    let text = match reader.host.read(Path::new(".env")) {
-        Ok(text) => text,
-        // Python's virtual environments often have this name.
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {
-            return Ok(());
-        }
-        Err(error) => return Err(KeyError::new(".env", format!("cannot read .env: {error}"))),
+fn backend(reader: &Reader<'_>) -> Result<Option<Backend>> {
+    let Some(name) = reader.environment.get(BACKEND_VARIABLE).filter(|name| !name.is_empty()) else {
+        return Ok(None);
     };
-    let variables = dotenv::parse(&text, reader).map_err(|reason| KeyError::new(".env", reason))?;
-    reader.defaults.replace(variables);
-    Ok(())
-}
-
-fn given_name(top: &Entry<'_>) -> Result<Option<String>> {
-    let in_file = top.read("name", Entry::text)?;
-    Ok(top.reader.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).or(in_file))
-}
-
-fn project_name(name: String) -> String {
-    name.to_lowercase().replace(|char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char), "")
+    match text::variant::<Backend, serde::de::value::Error>(&name) {
+        Ok(backend) if backend.supports_mounts() => Ok(Some(backend)),
+        _ => Err(KeyError::new(BACKEND_VARIABLE, format!("{BACKEND_VARIABLE} must be namespace or qemu"))),
+    }
 }
 
 fn check_nodes(section: &Entry<'_>, services: &[Service]) -> Result<()> {
@@ -179,48 +175,4 @@ fn in_start_order(mut waiting: Vec<Service>) -> Result<Vec<Service>> {
         order.push(waiting.remove(next));
     }
     Ok(order)
-}
-
-fn network_names(service: &Entry<'_>) -> Result<BTreeSet<String>> {
-    let mut names: BTreeSet<String> = match service.get("networks").filter(Entry::is_mapping) {
-        Some(networks) => networks.fields()?.into_iter().map(|(name, _)| name.to_owned()).collect(),
-        None => service.texts("networks")?.into_iter().collect(),
-    };
-    if names.is_empty() {
-        names.insert("default".to_owned());
-    }
-    Ok(names)
-}
-
-/// `networks` has those of each service.
-fn warn_of_separate_networks(top: &Entry<'_>, networks: &[BTreeSet<String>]) {
-    let are_separate = networks.iter().any(|first| networks.iter().any(|second| first.is_disjoint(second)));
-    if let Some(section) = top.get("networks").filter(|_| are_separate) {
-        section.warn("all nodes share one network, so services on different networks can reach each other");
-    }
-}
-
-/// Returns the subnet that has all fixed addresses, if there are any.
-fn subnet(top: &Entry<'_>, services: &[Service]) -> Result<Option<Ipv4Net>> {
-    let mut subnets: Vec<Ipv4Net> = Vec::new();
-    for (_, network) in top.read("networks", Entry::fields)?.unwrap_or_default() {
-        for pool in network.read("ipam", |ipam| ipam.items("config"))?.unwrap_or_default() {
-            let subnet = pool.read("subnet", Entry::text)?;
-            subnets.extend(subnet.and_then(|text| text.parse().ok()).as_ref().map(Ipv4Net::trunc));
-        }
-        // A node's network has no name outside the cluster, and is always a bridge.
-        network.get("name");
-        network.get("driver");
-        network.warn_of_other_keys();
-    }
-    let mut fixed = services.iter().filter_map(|service| Some((service, service.address?))).peekable();
-    let Some((_, first)) = fixed.peek().copied() else { return Ok(subnets.first().copied()) };
-    let subnet = subnets.into_iter().find(|subnet| subnet.contains(&first));
-    match fixed.find(|(_, address)| !subnet.is_some_and(|subnet| subnet.contains(address))) {
-        None => Ok(subnet),
-        Some((service, address)) => Err(KeyError::new(
-            format!("services.{}.networks", service.name),
-            format!("{address} and the other fixed addresses must be in one `subnet` of the file's networks"),
-        )),
-    }
 }

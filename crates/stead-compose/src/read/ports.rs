@@ -1,9 +1,7 @@
 //! Reads a service's `ports` and `expose`.
 
-use super::{
-    Port,
-    entry::{Entry, Result},
-};
+use super::entry::{Entry, Result};
+use crate::Port;
 use std::ops::RangeInclusive;
 use stead_core::text::{MAX_ENTRIES, check_count};
 
@@ -33,13 +31,15 @@ pub(super) fn published(service: &Entry<'_>) -> Result<Vec<Port>> {
             return Err(entry.error("the two ranges of ports have different lengths"));
         }
         let mut on_host = on_host.into_iter().flatten();
-        ports.extend(targets.map(|target| Port {
-            target,
-            published: on_host.next().unwrap_or(0),
-            host_ip,
-            udp,
-        }));
-        check_count(&entry.key, "ports", ports.len(), MAX_ENTRIES)?;
+        for port in
+            targets.map(|target| Port { target, published: on_host.next().unwrap_or(0), host_ip, udp })
+        {
+            // An override file often repeats a port.
+            if !ports.contains(&port) {
+                ports.push(port);
+            }
+            check_count(&entry.key, "ports", ports.len(), MAX_ENTRIES)?;
+        }
     }
     Ok(ports)
 }
@@ -74,7 +74,7 @@ fn long_form(entry: &Entry<'_>) -> Result<Mapping> {
         protocol: optional("protocol")?,
     };
     // Outside a swarm, both modes publish the port on the host.
-    entry.get("mode");
+    entry.ignore(&["mode", "name", "app_protocol"]);
     entry.warn_of_other_keys();
     Ok(mapping)
 }

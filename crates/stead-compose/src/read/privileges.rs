@@ -23,12 +23,7 @@ pub(super) fn read(service: &Entry<'_>) -> Result<Privileges> {
             }
             // A service has neither a profile nor a label.
             ("apparmor", "unconfined") | ("label", "disable") => {}
-            _ => {
-                return Err(option.error(format!(
-                    "{text:?} is not supported; the supported options are no-new-privileges, seccomp=unconfined, \
-                     apparmor=unconfined and label=disable"
-                )));
-            }
+            _ => option.refuse(&format!("the security option {text:?}")),
         }
     }
     if service.read("privileged", Entry::flag)? == Some(true) {

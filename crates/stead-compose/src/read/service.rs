@@ -1,15 +1,15 @@
 //! Reads the keys of one service.
 
 use super::{
-    Condition, HealthCheck, Hook, PullPolicy, Service, dotenv,
+    build,
     entry::{Entry, Result},
-    mounts, ports, privileges, values,
+    host_access, mounts, networks, ports, privileges, resources,
 };
-use std::{collections::BTreeMap, io, net::Ipv4Addr, path::Path};
-use stead_cluster_file::MAX_NODES;
-use stead_core::{Bytes, NodeName, sysctl::is_sysctl, text::is_host_name};
+use crate::{Attachment, Condition, Hook, Networking, Service, load::dotenv};
+use std::{collections::BTreeMap, io, path::Path};
+use stead_core::{Architecture, NodeName, sysctl::is_sysctl, text::is_host_name};
 use stead_spec::{
-    program::{Limit, RESOURCES},
+    program::{HealthCheck, Limit, RESOURCES},
     recipe::is_signal,
 };
 
@@ -17,26 +17,42 @@ use stead_spec::{
 const DEFAULT_STOP_SECONDS: u32 = 10;
 /// Leaves room for the number of a replica.
 pub(super) const MAX_ROLE_BYTES: usize = 43;
-pub(super) const FLATTEN: &str =
-    "is not supported; write the merged file with `docker compose config`, and use that";
+/// The keys that are only about Docker's own commands and logs, or that matter only when the host is short of resources.
+const WITHOUT_EFFECT: [&str; 9] = [
+    "labels",
+    "label_file",
+    "annotations",
+    "logging",
+    "attach",
+    "develop",
+    "mem_reservation",
+    "cpu_shares",
+    "oom_score_adj",
+];
 
 /// `top` is the whole file. `project` is its name, from which Docker derives the names of images that it builds.
 pub(super) fn read(name: &str, entry: &Entry<'_>, top: &Entry<'_>, project: &str) -> Result<Service> {
     entry.fields()?;
-    refuse_unsupported(entry)?;
+    host_access::refuse(entry)?;
+    refuse_other_platform(entry)?;
     let role = NodeName::new(label(name, MAX_ROLE_BYTES)).ok().filter(|_| is_host_name(name));
-    let (image, pull_policy) = image(entry, &format!("{project}-{name}"))?;
-    let resources = resources(entry)?;
+    let (image, pull_policy, build) = build::image(entry, &format!("{project}-{name}"))?;
+    let resources = resources::read(entry)?;
+    let has_terminal = entry.is_set("tty")?;
+    if has_terminal {
+        entry.require("tty")?.warn("the service's input stays open, but it gets no terminal");
+    }
     let stop_us = entry.read("stop_grace_period", Entry::duration_us)?;
-    let service = Service {
+    let mut service = Service {
         name: name.to_owned(),
         role: role.ok_or_else(|| entry.error(format!("{name:?} is not a valid service name")))?,
         image,
         pull_policy,
+        build,
         entrypoint: entry.command("entrypoint")?,
         command: entry.command("command")?,
         environment: environment(entry)?,
-        user: entry.read("user", Entry::text)?,
+        user: entry.read("user", Entry::text)?.filter(|user| !user.is_empty()),
         working_dir: entry.read("working_dir", absolute_path)?,
         group_add: entry.texts("group_add")?,
         ulimits: entry.read("ulimits", ulimits)?.unwrap_or_default(),
@@ -44,87 +60,86 @@ pub(super) fn read(name: &str, entry: &Entry<'_>, top: &Entry<'_>, project: &str
         sysctls: sysctls(entry)?,
         stop_signal: entry.read("stop_signal", signal)?,
         stop_seconds: stop_us.map_or(DEFAULT_STOP_SECONDS, |time| time.div_ceil(1_000_000) as u32),
-        always_restarts: entry.read("restart", always_restarts)?.unwrap_or(false),
+        restart: resources.restart,
+        init: entry.is_set("init")?,
+        read_only: entry.is_set("read_only")?,
+        stdin_open: entry.is_set("stdin_open")? || has_terminal,
         post_start: entry.items("post_start")?.iter().map(hook).collect::<Result<_>>()?,
         health: entry.read("healthcheck", health_check)?.unwrap_or_default(),
         depends_on: dependencies(entry, top)?,
-        hostname: entry.read("hostname", host_name)?,
-        aliases: aliases(name, entry)?,
-        address: address(entry)?,
+        hostname: optional_host_name(entry, "hostname")?,
+        container_name: optional_host_name(entry, "container_name")?,
+        networking: networks::networking(entry)?,
+        links: networks::links(entry)?,
+        extra_hosts: networks::extra_hosts(entry)?,
+        dns: networks::dns(entry)?,
         ports: ports::published(entry)?,
         expose: ports::exposed(entry)?,
         mounts: mounts::read(entry, top)?,
+        volumes_from: mounts::volumes_from(entry)?,
         replicas: resources.replicas,
         memory: resources.memory,
-        cpus: resources.cpus,
+        millicpus: resources.millicpus,
+        pids: resources.pids,
+        refusals: entry.reader.refusals.take(),
     };
-    if service.address.is_some() && service.replicas > 1 {
+    let has_address = service.attachments().is_some_and(|all| all.values().any(|it| it.address.is_some()));
+    if has_address && service.replicas > 1 {
         return Err(entry.error("several replicas cannot have one `ipv4_address`"));
     }
-    // A node always has an init process, which reaps orphans and forwards signals.
-    entry.get("init");
+    let lender = if let Networking::Service(name) = &service.networking { Some(name) } else { None };
+    let implied =
+        service.links.values().chain(service.volumes_from.iter().map(|(name, _)| name)).chain(lender);
+    for name in implied {
+        service.depends_on.entry(name.clone()).or_insert(Condition::Started);
+    }
+    entry.ignore(&WITHOUT_EFFECT);
     entry.warn_of_other_keys();
     Ok(service)
 }
 
+impl Service {
+    /// Returns `None` if the service has no interfaces of its own.
+    pub(crate) fn attachments(&self) -> Option<&BTreeMap<String, Attachment>> {
+        if let Networking::Networks(attachments) = &self.networking { Some(attachments) } else { None }
+    }
+}
+
 /// Turns a name into a DNS label of at most `limit` bytes.
-pub(super) fn label(name: &str, limit: usize) -> String {
+pub(crate) fn label(name: &str, limit: usize) -> String {
     let lower = |char: char| if char.is_ascii_alphanumeric() { char.to_ascii_lowercase() } else { '-' };
     let label: String = name.chars().map(lower).take(limit).collect();
     label.trim_matches('-').to_owned()
 }
 
-/// Without these keys, the services would not be the user's system.
-fn refuse_unsupported(entry: &Entry<'_>) -> Result<()> {
-    if let Some(extends) = entry.get("extends") {
-        return Err(extends.error(format!("`extends` {FLATTEN}")));
+fn refuse_other_platform(entry: &Entry<'_>) -> Result<()> {
+    let Some(platform) = entry.get("platform") else { return Ok(()) };
+    let text = platform.text()?;
+    let is_native = |part: &str| part == Architecture::HOST.name() || part == std::env::consts::ARCH;
+    if !["", "linux"].contains(&text.as_str()) && !text.split('/').any(is_native) {
+        platform.refuse(&format!("the platform {text} on this host"));
     }
-    if let Some(shared) = entry.get("volumes_from") {
-        return Err(shared
-            .error("`volumes_from` is not supported, because each service is a machine with its own disk"));
-    }
-    match entry.get("network_mode") {
-        Some(mode) if mode.text()? != "bridge" => Err(mode.error(
-            "`network_mode` is not supported, because each service is a machine with its own address",
-        )),
-        _ => Ok(()),
-    }
-}
-
-fn image(entry: &Entry<'_>, built_name: &str) -> Result<(String, PullPolicy)> {
-    let policy = entry.read("pull_policy", |policy| {
-        policy.convert("always, never, missing or build", |text| match text {
-            "always" => Some(PullPolicy::Always),
-            "never" | "build" => Some(PullPolicy::Never),
-            "missing" | "if_not_present" => Some(PullPolicy::Missing),
-            _ => None,
-        })
-    })?;
-    let build = entry.get("build");
-    if let Some(build) = &build {
-        build.warn(
-            "`build` has no effect; the image must have been built, for example by `docker compose build`",
-        );
-    }
-    match (entry.read("image", Entry::text)?, build) {
-        (Some(image), _) => Ok((image, policy.unwrap_or(PullPolicy::Missing))),
-        (None, Some(_)) => Ok((built_name.to_lowercase(), PullPolicy::Never)),
-        (None, None) => Err(entry.error("the key `image` is missing")),
-    }
+    Ok(())
 }
 
 fn environment(entry: &Entry<'_>) -> Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     for file in entry.items("env_file")? {
-        let path = if file.is_mapping() { file.require("path")?.text()? } else { file.text()? };
+        let path = if file.is_mapping() { file.require("path")?.path()? } else { file.path()? };
+        let is_raw = file
+            .read("format", |format| format.convert("raw", |text| (text == "raw").then_some(())))?
+            .is_some();
         let is_required = file.read("required", Entry::flag)?.unwrap_or(true);
         file.warn_of_other_keys();
-        let text = match entry.reader.host.read(Path::new(&path)) {
+        let text = match entry.reader.environment.host.read(Path::new(&path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !is_required => continue,
             result => result.map_err(|error| file.error(format!("cannot read {path}: {error}")))?,
         };
-        let parsed =
-            dotenv::parse(&text, entry.reader).map_err(|reason| file.error(format!("{path}, {reason}")))?;
+        let parsed = match is_raw {
+            true => dotenv::parse_raw(&text, entry.reader.environment),
+            false => dotenv::parse_after(&text, entry.reader.environment, &variables),
+        };
+        let parsed = parsed.map_err(|reason| file.error(format!("{path}, {reason}")))?;
         parsed.values().try_for_each(|value| file.account(value))?;
         variables.extend(parsed);
     }
@@ -173,16 +188,15 @@ fn absolute_path(entry: &Entry<'_>) -> Result<String> {
     entry.convert("an absolute path", |text| text.starts_with('/').then(|| text.to_owned()))
 }
 
-fn host_name(entry: &Entry<'_>) -> Result<String> {
-    entry.convert("a valid hostname", |text| is_host_name(text).then(|| text.to_owned()))
+/// An unset variable often leaves such a key empty.
+fn optional_host_name(service: &Entry<'_>, key: &str) -> Result<Option<String>> {
+    let name = service
+        .read(key, |entry| if entry.text()?.is_empty() { Ok(None) } else { host_name(entry).map(Some) })?;
+    Ok(name.flatten())
 }
 
-fn always_restarts(entry: &Entry<'_>) -> Result<bool> {
-    entry.convert("no, always, on-failure or unless-stopped", |text| match text.split(':').next()? {
-        "always" | "unless-stopped" => Some(true),
-        "no" | "false" | "on-failure" => Some(false),
-        _ => None,
-    })
+pub(super) fn host_name(entry: &Entry<'_>) -> Result<String> {
+    entry.convert("a valid hostname", |text| is_host_name(text).then(|| text.to_owned()))
 }
 
 fn hook(entry: &Entry<'_>) -> Result<Hook> {
@@ -219,14 +233,16 @@ fn health_check(entry: &Entry<'_>) -> Result<HealthCheck> {
     if entry.read("disable", Entry::flag)? == Some(true) {
         test = vec!["NONE".to_owned()];
     }
-    // These say when Docker looks and gives up. A test looks continuously, and its checks decide when to give up.
-    for name in ["interval", "start_interval", "retries"] {
-        entry.get(name);
-    }
+    // A value of 0 means the default.
+    let time =
+        |key| Ok::<_, stead_core::KeyError>(entry.read(key, Entry::duration_us)?.filter(|time| *time > 0));
     let check = HealthCheck {
         test,
-        timeout_us: entry.read("timeout", Entry::duration_us)?.filter(|time| *time > 0),
-        start_period_us: entry.read("start_period", Entry::duration_us)?.unwrap_or(0),
+        interval_us: time("interval")?,
+        timeout_us: time("timeout")?,
+        start_period_us: time("start_period")?,
+        start_interval_us: time("start_interval")?,
+        retries: entry.read("retries", Entry::number)?.filter(|count| *count > 0),
     };
     entry.warn_of_other_keys();
     Ok(check)
@@ -235,14 +251,6 @@ fn health_check(entry: &Entry<'_>) -> Result<HealthCheck> {
 /// A dependency with `required: false` on a service of an inactive profile is left out.
 fn dependencies(entry: &Entry<'_>, top: &Entry<'_>) -> Result<BTreeMap<String, Condition>> {
     let mut result = BTreeMap::new();
-    for link in entry.items("links")? {
-        let text = link.text()?;
-        let (service, alias) = text.split_once(':').unwrap_or((&text, &text));
-        if alias != service {
-            link.warn("the alias of a link has no effect; use `aliases` of the service's network");
-        }
-        result.insert(service.to_owned(), Condition::Started);
-    }
     let Some(mapping) = entry.get("depends_on").filter(Entry::is_mapping) else {
         result.extend(entry.texts("depends_on")?.into_iter().map(|name| (name, Condition::Started)));
         return Ok(result);
@@ -260,6 +268,8 @@ fn dependencies(entry: &Entry<'_>, top: &Entry<'_>) -> Result<BTreeMap<String, C
         if is_required || other.as_ref().map(is_active).transpose()? == Some(true) {
             result.insert(name.to_owned(), condition);
         }
+        // This one is about `docker compose restart`.
+        dependency.ignore(&["restart"]);
         dependency.warn_of_other_keys();
     }
     Ok(result)
@@ -268,79 +278,6 @@ fn dependencies(entry: &Entry<'_>, top: &Entry<'_>) -> Result<BTreeMap<String, C
 /// Returns whether a service has no profiles, or one of those in `COMPOSE_PROFILES`.
 pub(super) fn is_active(service: &Entry<'_>) -> Result<bool> {
     let profiles = service.texts("profiles")?;
-    let active = super::interpolation::Variables::get(service.reader, "COMPOSE_PROFILES").unwrap_or_default();
-    let is_selected = |name: &str| name == "*" || profiles.iter().any(|profile| profile == name);
-    Ok(profiles.is_empty() || active.split(',').map(str::trim).any(is_selected))
-}
-
-/// Returns the settings of each network that a service joins.
-fn attachments<'a>(entry: &Entry<'a>) -> Result<Vec<Entry<'a>>> {
-    let Some(networks) = entry.get("networks").filter(Entry::is_mapping) else { return Ok(Vec::new()) };
-    Ok(networks.fields()?.into_iter().map(|(_, attachment)| attachment).collect())
-}
-
-fn aliases(name: &str, entry: &Entry<'_>) -> Result<Vec<String>> {
-    let mut names = vec![name.to_owned()];
-    names.extend(entry.read("container_name", host_name)?);
-    for attachment in attachments(entry)? {
-        for alias in attachment.items("aliases")? {
-            names.push(host_name(&alias)?);
-        }
-    }
-    names.sort();
-    names.dedup();
-    Ok(names)
-}
-
-fn address(entry: &Entry<'_>) -> Result<Option<Ipv4Addr>> {
-    let mut address = None;
-    for attachment in attachments(entry)? {
-        if let Some(given) = attachment.get("ipv4_address") {
-            if address.is_some() {
-                return Err(given.error("a service can have a fixed address on only one network"));
-            }
-            address = Some(given.convert("an IPv4 address", |text| text.parse().ok())?);
-        }
-        attachment.get("aliases");
-        attachment.warn_of_other_keys();
-    }
-    Ok(address)
-}
-
-struct Resources {
-    replicas: u32,
-    memory: Option<Bytes>,
-    cpus: Option<u32>,
-}
-
-/// Reads the keys that are valid both in a service and below its `deploy`.
-fn resources(entry: &Entry<'_>) -> Result<Resources> {
-    let deploy = entry.get("deploy");
-    let resources = deploy.as_ref().and_then(|deploy| deploy.get("resources"));
-    let limits = resources.as_ref().and_then(|resources| resources.get("limits"));
-    let either = |parent: &Option<_>, inner: &str, outer: &str| {
-        parent.as_ref().and_then(|parent| Entry::get(parent, inner)).or(entry.get(outer))
-    };
-    let replicas = either(&deploy, "replicas", "scale").map(|count| {
-        count.convert("a count of at most 1000", |text| text.parse().ok().filter(|count| *count <= MAX_NODES))
-    });
-    let memory =
-        either(&limits, "memory", "mem_limit").map(|size| size.convert("a size such as 512m", values::size));
-    let cpus = either(&limits, "cpus", "cpus").map(|count| whole_cpus(&count));
-    [deploy, resources, limits].iter().flatten().for_each(Entry::warn_of_other_keys);
-    // For Docker, a limit of 0 means none.
-    Ok(Resources {
-        replicas: replicas.transpose()?.unwrap_or(1),
-        memory: memory.transpose()?.filter(|size| size.0 > 0),
-        cpus: cpus.transpose()?.filter(|count| *count > 0),
-    })
-}
-
-fn whole_cpus(entry: &Entry<'_>) -> Result<u32> {
-    let count: f64 =
-        entry.convert("a number of CPUs", |text| text.parse().ok().filter(|count| *count >= 0.0))?;
-    if count.fract() != 0.0 {
-        entry.warn("the limit is rounded up to whole CPUs");
-    }
-    Ok(count.ceil() as u32)
+    let active = service.reader.environment.list("COMPOSE_PROFILES", ",");
+    Ok(profiles.is_empty() || active.iter().any(|name| name == "*" || profiles.contains(name)))
 }

@@ -4,13 +4,13 @@ use stead_core::Bytes;
 
 /// A command line as Docker Compose splits it, without a shell.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Words {
+pub(crate) struct Words {
     pub words: Vec<String>,
     /// The unquoted shell operator at which the command ends. Docker Compose drops the rest.
     pub operator: Option<char>,
 }
 
-pub(super) fn split_words(text: &str) -> Result<Words, String> {
+pub(crate) fn split_words(text: &str) -> Result<Words, String> {
     let mut result = Words::default();
     let mut word: Option<String> = None;
     let mut quote = None;
@@ -44,7 +44,7 @@ pub(super) fn split_words(text: &str) -> Result<Words, String> {
 }
 
 /// Parses a text such as `1m30s` into microseconds.
-pub(super) fn duration_us(text: &str) -> Option<u64> {
+pub(crate) fn duration_us(text: &str) -> Option<u64> {
     const MAX_US: f64 = 24.0 * 3.6e9;
     let mut rest = if text == "0" { "0s" } else { text };
     let mut total_us = 0.0;
@@ -62,7 +62,7 @@ pub(super) fn duration_us(text: &str) -> Option<u64> {
 }
 
 /// Parses a text such as `512m` or `1.5GB`. All units are powers of 1024.
-pub(super) fn size(text: &str) -> Option<Bytes> {
+pub(crate) fn size(text: &str) -> Option<Bytes> {
     let (number, unit) = split_number(text)?;
     let unit = unit.trim_start().to_ascii_lowercase();
     let prefix = unit.strip_suffix("ib").or(unit.strip_suffix('b')).unwrap_or(&unit);

@@ -17,6 +17,7 @@ use serde::{
     de::{DeserializeOwned, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use serde_saphyr::Spanned;
+pub use serde_saphyr::Tagged;
 use std::fmt;
 
 /// The maximum size of a recipe, cluster file or node spec, in bytes. Real files are at most 20 KiB, but a node spec
@@ -203,7 +204,11 @@ impl Tree {
 /// Returns the line of the value at a path such as `nodes[1].machine.cpus`, or of its nearest existing parent. Handles
 /// flow style and keys that contain dots. Returns `None` if the key is ambiguous.
 fn yaml_line_of(text: &str, path: &str) -> Option<u64> {
-    let tree: Tree = serde_saphyr::from_str(without_empty_documents(text)).ok()?;
+    let tree: Tree = serde_saphyr::from_str_with_options(
+        without_empty_documents(text),
+        serde_saphyr::options! { budget: budget() },
+    )
+    .ok()?;
     let (mut within, mut rest, mut place) = (&tree, path, None);
     while !rest.is_empty() {
         // Keys can contain dots, so use the longest key that matches.
@@ -262,18 +267,30 @@ pub fn from_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecE
         non_finite_float_policy: serde_saphyr::options::NonFiniteFloatPolicy::PassThrough,
         // Templates often quote numbers, as in `port: "8080"`.
         coerce_quoted_scalars: true,
+        budget: budget(),
     };
     parse_yaml(file, text, options)
 }
 
 /// Parses another project's YAML as Go's parser does: `no` is a string, and a leading zero makes a number octal.
 pub fn from_yaml_untyped(file: &str, text: &str) -> Result<serde_json::Value, SpecError> {
+    from_foreign_yaml(file, text)
+}
+
+/// Like [`from_yaml_untyped`], for a type that accepts any value.
+pub fn from_foreign_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecError> {
     let options = serde_saphyr::options! {
         non_finite_float_policy: serde_saphyr::options::NonFiniteFloatPolicy::AsString,
         strict_booleans: true,
         legacy_octal_numbers: true,
+        budget: budget(),
     };
     parse_yaml(file, text, options)
+}
+
+/// Real files use a few anchors very often. The other limits bound what aliases expand to.
+fn budget() -> Option<serde_saphyr::Budget> {
+    serde_saphyr::budget! { enforce_alias_anchor_ratio: false }
 }
 
 fn parse_yaml<T: DeserializeOwned>(

@@ -44,19 +44,28 @@ pub enum Source {
     Memory(Vec<(Entry, Vec<u8>)>),
     /// Entries whose contents are stored in separate files. The path is `None` for an entry without contents.
     Blobs(Vec<(Entry, Option<PathBuf>)>),
+    /// An overlay whose paths only follow the links that the lower sources really have, and not those of Debian.
+    AsWritten(Box<Source>),
 }
 
 impl Source {
     /// Calls `each` for every entry. Entries are validated individually, not against each other.
     pub fn for_each(&self, each: &mut Visitor<'_>) -> Result<()> {
+        self.walk(true, each)
+    }
+
+    fn walk(&self, may_merge_usr: bool, each: &mut Visitor<'_>) -> Result<()> {
         match self {
+            Self::AsWritten(inner) => inner.walk(false, each),
             Self::Directory { path, keep_owners, portable_modes } => {
                 directory::walk_dir(path, *keep_owners, &mut |mut entry, data| {
                     if *portable_modes {
                         entry.mode = directory::portable_mode(&entry);
                     }
-                    let directory = entry.kind == Kind::Directory;
-                    entry.path = tarball::merge_usr(entry.path, directory);
+                    if may_merge_usr {
+                        let directory = entry.kind == Kind::Directory;
+                        entry.path = tarball::merge_usr(entry.path, directory);
+                    }
                     each(entry, data)
                 })
             }
@@ -71,7 +80,8 @@ impl Source {
                 // The tar reader can return only its own error type, so store the callback's error here and return it
                 // afterwards.
                 let mut failed = None;
-                let walked = tarball::walk(reader, policy, |entry, data| {
+                let policy = TarPolicy { merge_usr: policy.merge_usr && may_merge_usr, ..*policy };
+                let walked = tarball::walk(reader, &policy, |entry, data| {
                     each(entry, data).map_err(|e| {
                         failed = Some(e);
                         TarError::Write(io::Error::other("stopped"))
@@ -97,7 +107,7 @@ impl Source {
     /// Returns the source's name if it is an overlay.
     fn overlay(&self) -> Option<String> {
         match self {
-            Self::Directory { .. } => Some(self.name()),
+            Self::Directory { .. } | Self::AsWritten(_) => Some(self.name()),
             Self::Tar { policy, .. } => policy.merge_usr.then(|| self.name()),
             Self::Memory(_) | Self::Blobs(_) => None,
         }
@@ -107,6 +117,7 @@ impl Source {
         match self {
             Self::Directory { path, .. } => path.display().to_string(),
             Self::Tar { name, .. } => name.clone(),
+            Self::AsWritten(inner) => inner.name(),
             Self::Memory(_) => "the recipe's files".into(),
             Self::Blobs(_) => "the recipe's programs".into(),
         }

@@ -78,12 +78,16 @@ fn source_of(file: &File, dir: &Path) -> Result<Option<PathBuf>> {
     }
 }
 
+/// Returns whether `/bin` and its like count as links into `/usr`, as on Debian. A container image is merged with its base,
+/// so any other base shows which links it has.
+pub fn assumes_merged_usr(recipe: &Recipe) -> bool {
+    recipe.kind != RecipeKind::Container || matches!(recipe.base, Base::Debian(_))
+}
+
 /// Returns the recipe's files as an in-memory source.
 pub fn tree(recipe: &Recipe, dir: &Path) -> Result<Source> {
     let mut entries: BTreeMap<Vec<u8>, (Entry, Vec<u8>)> = BTreeMap::new();
-    // On Debian, `/bin` is a symlink into `/usr`. A scratch base has no such symlinks, so its paths are used as
-    // written.
-    let has_links = recipe.base != Base::Scratch;
+    let has_links = assumes_merged_usr(recipe);
     let mut put = |path: &str, mode: u32, owner: (u32, u32), kind: Kind, data: Vec<u8>| {
         let clean: Vec<&str> = path.split('/').filter(|p| !p.is_empty() && *p != ".").collect();
         let directory = kind == Kind::Directory;

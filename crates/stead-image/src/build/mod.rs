@@ -451,11 +451,14 @@ impl Builder<'_> {
             sources.push(Source::Memory(secrets::units(&base.left_out)));
         }
         sources.push(programs::tree(self.store, &job.recipe.programs, programs)?);
-        sources.push(files::tree(&job.recipe, &job.dir)?);
+        let placed = |source| {
+            if files::assumes_merged_usr(&job.recipe) { source } else { Source::AsWritten(Box::new(source)) }
+        };
+        sources.push(placed(files::tree(&job.recipe, &job.dir)?));
         for (options, observed) in &job.overlays {
             let (source, warning) = overlay::source(self.store, observed, options, scratch)?;
             self.steps.warn(warning.as_slice());
-            sources.push(source);
+            sources.push(placed(source));
         }
         Ok(sources)
     }

@@ -22,7 +22,10 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_core::Digest;
-use stead_spec::{program::ImageSettings, recipe::ContainerConfig};
+use stead_spec::{
+    program::{HealthCheck, ImageSettings},
+    recipe::ContainerConfig,
+};
 
 /// Size limit for an index, manifest or configuration. The distribution specification requires registries to accept 4
 /// MiB.
@@ -77,7 +80,18 @@ pub fn settings(path: &Path, selector: &Selector) -> Result<ImageSettings> {
             .keys()
             .filter_map(|port| port.trim_end_matches("/tcp").parse().ok())
             .collect();
-        let health_test = config.healthcheck.test;
+        let Healthcheck { test, interval, timeout, start_period, start_interval, retries } =
+            config.healthcheck;
+        let micros = |nanos: i64| u64::try_from(nanos / 1000).ok().filter(|time| *time > 0);
+        let health = HealthCheck {
+            test,
+            interval_us: micros(interval),
+            timeout_us: micros(timeout),
+            start_period_us: micros(start_period),
+            start_interval_us: micros(start_interval),
+            retries: u32::try_from(retries).ok().filter(|count| *count > 0),
+        };
+        let shell = config.shell;
         let config = ContainerConfig {
             names: Vec::new(),
             entrypoint: config.entrypoint,
@@ -87,7 +101,7 @@ pub fn settings(path: &Path, selector: &Selector) -> Result<ImageSettings> {
             working_directory: set(config.working_dir),
             stop_signal: set(config.stop_signal),
         };
-        Ok(ImageSettings { config, volumes, ports, health_test })
+        Ok(ImageSettings { config, volumes, ports, health, shell })
     })
 }
 
@@ -119,13 +133,21 @@ struct RuntimeConfig {
     exposed_ports: BTreeMap<String, serde::de::IgnoredAny>,
     #[serde(deserialize_with = "or_default")]
     healthcheck: Healthcheck,
+    #[serde(deserialize_with = "or_default")]
+    shell: Vec<String>,
 }
 
+/// Times are in nanoseconds. A value of 0 means the default.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Healthcheck {
     #[serde(deserialize_with = "or_default")]
     test: Vec<String>,
+    interval: i64,
+    timeout: i64,
+    start_period: i64,
+    start_interval: i64,
+    retries: i64,
 }
 
 /// An image's configuration and verified layers.

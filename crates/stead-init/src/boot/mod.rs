@@ -76,7 +76,7 @@ pub struct Facts {
     pub console: Option<PathBuf>,
     /// Whether a namespace machine has its own AppArmor policy namespace.
     pub apparmor_namespace: bool,
-    /// Whether the second stage needs [`VOLUMES_PATH`].
+    /// Whether the node runs a container, for which the second stage needs [`VOLUMES_PATH`].
     pub has_volumes: bool,
     /// The host-wide sysctls of which a namespace machine gets writable copies, as paths below /proc/sys.
     pub shadowed_sysctls: Vec<String>,
@@ -394,9 +394,13 @@ fn plan_kernel_filesystems(facts: &Facts, root: &Path, plan: &mut BootPlan) {
             plan.required(Step::Symlink { path: by_serial.join(serial), to });
         }
     }
-    plan.mount("run", root.join("run"), "tmpfs", &[Nosuid, Nodev], "mode=0755");
-    // /var/lock links here. Any user may write to it, so it must not be able to fill /run.
-    plan.mount("lock", root.join("run/lock"), "tmpfs", &all, "mode=1777,size=5m");
+    // A container's /run is a part of its root filesystem, so that a pid file survives a crash.
+    let in_memory = if facts.has_volumes { "run/stead" } else { "run" };
+    plan.mount("run", root.join(in_memory), "tmpfs", &[Nosuid, Nodev], "mode=0755");
+    if !facts.has_volumes {
+        // /var/lock links here. Any user may write to it, so it must not be able to fill /run.
+        plan.mount("lock", root.join("run/lock"), "tmpfs", &all, "mode=1777,size=5m");
+    }
     for (serial, source) in facts.volumes.iter().filter(|(serial, _)| is_file_name(serial)) {
         let mount_point = Path::new("run/stead/volumes").join(serial);
         plan.required(Step::Directory { path: root.join(&mount_point) });
@@ -451,7 +455,8 @@ fn hide_memory_blocks(root: &Path, flags: &[Flag], plan: &mut BootPlan) {
 /// privileged container.
 const UNMASKED_DIR: &str = "dev/.lxc";
 /// Entries of /proc that affect the entire host and are not namespaced.
-const HOST_PROC: [&str; 8] = ["acpi", "bus", "dynamic_debug", "fs", "irq", "mtrr", "scsi", "sysrq-trigger"];
+pub const HOST_PROC: [&str; 8] =
+    ["acpi", "bus", "dynamic_debug", "fs", "irq", "mtrr", "scsi", "sysrq-trigger"];
 /// Entries of /proc/sys that are scoped to the node's own namespaces.
 const NAMESPACED_SYSCTLS: [&str; 16] = [
     "net",

@@ -1,107 +1,144 @@
-//! Gives a node that boots a container image the files that a container would have; see [`Container`].
+//! Mounts a container's volumes, and fills new ones.
 //!
 //! This runs in the new root, where a link in the image cannot lead to the host's files.
 
-use crate::{
-    boot::VOLUMES_PATH,
-    sys::{files::sync_filesystem, mounts::mount_filesystem},
-};
+use super::STATE;
+use crate::{boot::VOLUMES_PATH, sys::files::sync_filesystem};
 use rustix::{
-    fs::statvfs,
-    mount::{MountFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_remount, unmount},
+    fs::{CWD, statvfs},
+    mount::{
+        MountFlags, MoveMountFlags, OpenTreeFlags, mount, mount_bind_recursive, mount_remount, move_mount,
+        open_tree,
+    },
 };
 use std::{
+    ffi::CString,
     fs::{self, File},
     io,
     os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink},
     path::{Path, PathBuf},
 };
-use stead_os::{PathContext, PathError};
-use stead_spec::node::{Container, Sharing, Volume};
+use stead_spec::node::{InlineFile, Sharing, Volume};
 
-/// The root filesystem without the mounts that hide parts of it.
-const IMAGE: &str = "/run/stead/image";
-const TMP: &str = "/tmp";
+/// The node's own files, which must stay visible below a volume on /run.
+const NODE_FILES: &str = "/run/stead";
+/// The options of a tmpfs that are flags of the mount, each with its opposite.
+const TMPFS_FLAGS: [(&str, &str, MountFlags); 3] = [
+    ("noexec", "exec", MountFlags::NOEXEC),
+    ("nosuid", "suid", MountFlags::NOSUID),
+    ("nodev", "dev", MountFlags::NODEV),
+];
 
-/// Call this after the host's files have been mounted. Blocks.
-pub fn set_up(container: &Container) -> Result<(), PathError> {
-    let image = Path::new(IMAGE);
-    fs::create_dir_all(image).and_then(|()| Ok(mount_bind("/", image)?)).at("mount", image)?;
-    restore_run_directories(&image.join("run"), Path::new("/run")).at("restore", "/run")?;
-    keep_tmp_on_disk(image).at("mount", TMP)?;
-
-    // A volume below another one must be mounted after it.
-    let mut volumes: Vec<&Volume> = container.volumes.iter().collect();
-    volumes.sort_by_key(|volume| Path::new(&volume.target).components().count());
-    for volume in volumes {
-        mount_volume(volume, image).at("mount a volume on", &volume.target)?;
-    }
-    // A volume's target must be the only path to the host's files, because it may be read-only.
-    let shared = container.volumes.iter().filter(|volume| volume.sharing.is_some());
-    for source in shared.filter_map(|volume| volume.source.as_ref()) {
-        // A cluster file can also name a path that is not a mount point.
-        let _ = unmount(source, UnmountFlags::DETACH);
-    }
-    // The mount points must survive a power cut, as the directories of an image do.
-    sync_filesystem(Path::new(VOLUMES_PATH)).at("sync", VOLUMES_PATH)?;
-    for helper in [IMAGE, VOLUMES_PATH] {
-        unmount(helper, UnmountFlags::DETACH).map_err(io::Error::from).at("unmount", helper)?;
-    }
-    Ok(())
-}
-
-/// Images prepare directories such as /run/postgresql for their users.
-fn restore_run_directories(from: &Path, to: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if target.symlink_metadata().is_err() {
-            copy_tree(&entry.path(), &target)?;
-        }
-    }
-    Ok(())
-}
-
-/// Several systems keep their data in /tmp by default, which a container does not lose when it restarts.
-fn keep_tmp_on_disk(image: &Path) -> io::Result<()> {
-    unmount(TMP, UnmountFlags::DETACH)?;
-    // The first stage has created the directory if the image lacks it.
-    fs::set_permissions(image.join("tmp"), fs::Permissions::from_mode(0o1777))
-}
-
-fn mount_volume(volume: &Volume, image: &Path) -> io::Result<()> {
+/// `image` is the root filesystem without any mounts.
+pub(super) fn mount_volume(volume: &Volume, image: &Path) -> io::Result<()> {
     let target = Path::new(&volume.target);
-    let source = volume.source.as_deref().map(Path::new);
-    create_mount_point(target, source.is_none_or(Path::is_dir))?;
+    let covers_node_files = target.canonicalize().is_ok_and(|real| real == Path::new("/run"));
+    let copy =
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    let node_files = covers_node_files.then(|| open_tree(CWD, NODE_FILES, copy)).transpose()?;
     if volume.tmpfs {
-        return mount_filesystem("tmpfs", target, "tmpfs", &[], "mode=1777");
+        mount_tmpfs(target, &volume.options)?;
+    } else {
+        let source = prepare(volume, image)?;
+        create_mount_point(target, source.is_dir())?;
+        mount_bind_recursive(&source, target)?;
     }
-    let in_image = || -> io::Result<PathBuf> {
-        Ok(image.join(target.canonicalize()?.strip_prefix("/").map_err(io::Error::other)?))
-    };
-    match (source, volume.sharing) {
-        (Some(source), Some(Sharing::Named | Sharing::External)) => {
-            fill_shared(source, &in_image()?)?;
-            mount_bind(source.join(Sharing::DATA), target)?;
-        }
-        (Some(source), sharing) if sharing.is_some() || volume.read_only => {
-            mount_bind_recursive(source, target)?
-        }
-        _ => {
-            let stored = Path::new(VOLUMES_PATH).join(volume.file_name());
-            if !stored.exists() {
-                populate(&stored, source.unwrap_or(&in_image()?))?;
-            }
-            mount_bind(&stored, target)?;
-        }
+    if let Some(tree) = node_files {
+        fs::create_dir_all(NODE_FILES)?;
+        move_mount(tree, c"", CWD, NODE_FILES, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
     }
+    if volume.read_only { make_read_only(target) } else { Ok(()) }
+}
+
+/// Leaves the mounts below `target` as they are.
+pub fn make_read_only(target: &Path) -> io::Result<()> {
     // The host may have locked these flags against any change. They have the same values in statvfs(2) and mount(2).
     let lockable = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     let flags = MountFlags::from_bits_retain(statvfs(target)?.f_flag.bits() as u32) & lockable;
-    if volume.read_only && !flags.contains(MountFlags::RDONLY) {
+    if !flags.contains(MountFlags::RDONLY) {
         mount_remount(target, flags | MountFlags::BIND | MountFlags::RDONLY, c"")?;
     }
     Ok(())
+}
+
+fn mount_tmpfs(target: &Path, options: &[String]) -> io::Result<()> {
+    if !target.exists() {
+        fs::create_dir_all(target)?;
+        fs::set_permissions(target, fs::Permissions::from_mode(0o1777))?;
+    }
+    // With Docker, a tmpfs has the mode of the directory that it hides. Only its mounts have options.
+    let mode = if options.is_empty() { 0o1777 } else { target.metadata()?.mode() & 0o7777 };
+    let (mut flags, mut data) = (MountFlags::empty(), format!("mode={mode:o}"));
+    for option in options {
+        match TMPFS_FLAGS.iter().find(|(on, off, _)| option == on || option == off) {
+            Some((on, _, flag)) => flags.set(*flag, option == on),
+            None => data += &format!(",{option}"),
+        }
+    }
+    Ok(mount("tmpfs", target, "tmpfs", flags, CString::new(data)?.as_c_str())?)
+}
+
+/// Returns the path to mount, after creating and filling it if it is new.
+fn prepare(volume: &Volume, image: &Path) -> io::Result<PathBuf> {
+    let target = Path::new(&volume.target);
+    let in_image = || -> io::Result<Option<PathBuf>> {
+        fs::create_dir_all(target)?;
+        let real = target.canonicalize()?;
+        let path = image.join(real.strip_prefix("/").map_err(io::Error::other)?);
+        Ok((!volume.no_copy && volume.subpath.is_none()).then_some(path))
+    };
+    if let Some(file) = &volume.file {
+        return write_inline(file, Path::new(STATE).join(volume.file_name()));
+    }
+    match (volume.source.as_deref().map(Path::new), volume.sharing) {
+        (Some(source), Some(Sharing::Named | Sharing::External | Sharing::Cluster)) => {
+            let model = match &volume.initial {
+                Some(initial) => Some(PathBuf::from(initial)),
+                None => in_image()?,
+            };
+            match model {
+                Some(file) if volume.initial.is_some() && file.is_file() => return share_file(source, &file),
+                Some(directory) => fill_shared(source, &directory)?,
+                None => {}
+            }
+            let part = source.join(Sharing::DATA).join(volume.subpath.as_deref().unwrap_or_default());
+            if !part.exists() {
+                fs::create_dir_all(&part)?;
+            }
+            Ok(part)
+        }
+        (Some(source), sharing) if sharing.is_some() || volume.read_only => Ok(source.to_owned()),
+        (source, _) => {
+            let stored = Path::new(VOLUMES_PATH).join(volume.file_name());
+            if !stored.exists() {
+                let model = source.map_or_else(in_image, |source| Ok(Some(source.to_owned())))?;
+                populate(&stored, model.as_deref())?;
+            }
+            Ok(stored)
+        }
+    }
+}
+
+fn write_inline(file: &InlineFile, path: PathBuf) -> io::Result<PathBuf> {
+    fs::write(&path, &file.content)?;
+    lchown(&path, Some(file.uid), Some(file.gid))?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(file.mode))?;
+    Ok(path)
+}
+
+/// Returns the one copy of a file that all nodes use. The first complete copy wins.
+fn share_file(volume: &Path, original: &Path) -> io::Result<PathBuf> {
+    let shared = volume.join(Sharing::DATA).join("file");
+    if !shared.exists() {
+        let copy = volume.join(format!("file-{}", stead_os::hex(&stead_os::random::<8>()?)));
+        copy_tree(original, &copy)?;
+        let linked = fs::hard_link(&copy, &shared);
+        fs::remove_file(&copy)?;
+        if !shared.exists() {
+            linked?;
+        }
+    }
+    Ok(shared)
 }
 
 /// Fills a volume on the host from the image, if it is empty and has never been filled.
@@ -163,13 +200,16 @@ fn create_mount_point(target: &Path, is_directory: bool) -> io::Result<()> {
 }
 
 /// A volume appears only when its copy is complete and durable.
-fn populate(stored: &Path, source: &Path) -> io::Result<()> {
+fn populate(stored: &Path, source: Option<&Path>) -> io::Result<()> {
     let volumes = Path::new(VOLUMES_PATH);
     let unfinished = volumes.join("unfinished");
     stead_os::ignore_missing(fs::remove_dir_all(&unfinished))?;
     fs::create_dir(&unfinished)?;
     let copy = unfinished.join("volume");
-    if source.exists() { copy_tree(source, &copy) } else { fs::create_dir(&copy) }?;
+    match source.filter(|source| source.exists()) {
+        Some(source) => copy_tree(source, &copy)?,
+        None => fs::create_dir(&copy)?,
+    }
     sync_filesystem(volumes)?;
     fs::rename(&copy, stored)
 }

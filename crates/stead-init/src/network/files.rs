@@ -8,7 +8,7 @@ use stead_spec::node::NetworkSpec;
 const MAX_NAMESERVERS: usize = 3;
 
 /// The first lines of every /etc/hosts.
-const LOOPBACK: &str = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n\
+pub(crate) const LOOPBACK: &str = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n\
     ff02::1 ip6-allnodes\nff02::2 ip6-allrouters\n";
 
 /// Generates /etc/resolv.conf, omitting invalid search domains.

@@ -13,7 +13,8 @@ use stead_spec::faults::{Call, Watch};
 
 const MAX_PATH_BYTES: usize = 4096;
 /// The last one has the evidence of a check, which a fault must not erase.
-const IGNORED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", Watch::ASSERTIONS_DIRECTORY];
+const IGNORED_DIRECTORIES: [&str; 5] =
+    ["/dev", "/proc", "/sys", crate::container::STATE, Watch::ASSERTIONS_DIRECTORY];
 
 /// Where a call has the name of a file. The numbers are indexes of its arguments.
 #[derive(Debug, Clone, Copy)]

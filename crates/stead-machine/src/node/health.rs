@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use stead_spec::{
-    agent::{CANNOT_START, EngineState, NodePhase, NodeStatus, ServiceState, ServiceStatus},
+    agent::{CANNOT_START, EngineState, NodePhase, NodeStatus, ServiceState, ServiceStatus, UNHEALTHY},
     programs::kubernetes::{CONTROL_PLANE, NODE},
 };
 
@@ -117,6 +117,11 @@ pub(super) fn diagnose(s: &NodeStatus) -> Diagnosis {
     };
     if let Some(x) = s.services.iter().find(|x| x.state == ServiceState::Failed) {
         return Diagnosis::Failed { service: x.name.clone(), reason: reason(x) };
+    }
+    for x in &s.services {
+        if let Some(reason) = x.check_error.clone().filter(|error| error.starts_with(UNHEALTHY)) {
+            return Diagnosis::Failed { service: x.name.clone(), reason };
+        }
     }
     if let Some(e) = s.engine.as_ref().filter(|e| e.failed_permanently) {
         return Diagnosis::Refused(e.detail.clone().unwrap_or_else(|| "unknown reason".to_owned()));

@@ -46,7 +46,7 @@ fn of_containers(name: &str) -> Vec<Pid> {
 
 /// Sends a signal to all processes of the target. Returns whether there were any.
 pub(super) async fn signal(handle: &Handle, process: &Process, signal: Signal) -> bool {
-    // This reads no files, and starting a thread would delay it behind the faults that start with it.
+    // This reads nothing from a disk, and starting a thread would delay it behind the faults that start with it.
     let is_instant = matches!(process, Process::Service(_)) && signal == Signal::KILL;
     let handle = handle.clone();
     let process = process.clone();
@@ -75,8 +75,10 @@ fn find(handle: &Handle, process: &Process, signal: Signal) -> Vec<Pid> {
         Process::Service(name) => {
             let main = handle.service(name).and_then(|service| Pid::from_raw(service.pid?.try_into().ok()?));
             // After a kill, the supervisor decides what happens to the children, as it does after a crash.
-            main.map(|main| if signal == Signal::KILL { vec![main] } else { family_of(main) })
-                .unwrap_or_default()
+            main.map(
+                |main| if signal == Signal::KILL { main_processes(handle, main) } else { family_of(main) },
+            )
+            .unwrap_or_default()
         }
         Process::Pod(name) if signal == Signal::KILL => of_containers(name),
         Process::Pod(name) => of_pod(name),
@@ -89,6 +91,13 @@ fn find(handle: &Handle, process: &Process, signal: Signal) -> Vec<Pid> {
             pids
         }
     }
+}
+
+/// Returns the process that the node has started, and before it the container's main process, if it stands in for that.
+pub(super) fn main_processes(handle: &Handle, started: Pid) -> Vec<Pid> {
+    let inner = handle.spec().container.as_ref().and_then(|_| stead_init::container::main_process());
+    let inner = inner.filter(|inner| parent_of(*inner) == Some(started.as_raw_nonzero().get()));
+    inner.into_iter().chain([started]).collect()
 }
 
 /// Returns a service's main process and its descendants. Containers are not among them, because their runtimes detach them.

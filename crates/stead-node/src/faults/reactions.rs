@@ -1,6 +1,9 @@
 //! What a node does at the moment that a fault has waited for.
 
-use super::storage::{Storage, fail_one_write};
+use super::{
+    processes::main_processes,
+    storage::{Storage, fail_one_write},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use std::sync::Arc;
 use stead_init::{
@@ -56,11 +59,10 @@ fn kill(handle: &Handle, service: &str, call: Option<&FileCall>, keeps_dead: boo
         handle.hold_service(service, true);
     }
     handle.interrupt_service(service, Interruption::Kill);
-    let main = handle.service(service).and_then(|status| status.pid);
+    let started = handle.service(service).and_then(|status| Pid::from_raw(status.pid? as i32));
+    let main = started.map(|started| main_processes(handle, started)).unwrap_or_default();
     // kill(2) accepts the ID of any thread of a process.
-    for id in main.into_iter().chain(call.map(|call| call.thread)) {
-        if let Some(pid) = Pid::from_raw(id as i32) {
-            let _ = kill_process(pid, Signal::KILL);
-        }
+    for pid in main.into_iter().chain(call.and_then(|call| Pid::from_raw(call.thread as i32))) {
+        let _ = kill_process(pid, Signal::KILL);
     }
 }

@@ -2,5 +2,6 @@
 
 pub mod connect;
 pub mod connections;
+mod container;
 mod privileges;
 pub mod program;

@@ -171,6 +171,21 @@ fn filter(allowed: CapabilitySet) -> Vec<BpfInstruction> {
             fail(libc::EPERM),
         ]);
     }
+    if rustix::process::getpid() == rustix::process::Pid::INIT {
+        // The kernel drops the SIGABRT that process 1 sends to itself, and abort(3) then causes a segmentation fault. A test
+        // must tell the two apart, so the filter ends the process, and the launcher reports its SIGSYS as SIGABRT.
+        for (call, signal) in [(libc::SYS_tgkill, 2), (libc::SYS_tkill, 1)] {
+            program.extend([
+                load_syscall(),
+                when(Condition::Equal, call as u32, 5),
+                load_argument(0),
+                when(Condition::Equal, 1, 3),
+                load_argument(signal),
+                when(Condition::Equal, libc::SIGABRT as u32, 1),
+                return_action(FilterAction::KillProcess),
+            ]);
+        }
+    }
     for (call, mode) in MKNOD_CALLS {
         let checks = check_device(*mode);
         program.extend([load_syscall(), when(Condition::Equal, *call as u32, checks.len() as u8)]);

@@ -3,7 +3,7 @@
 //! `stead-node as USER DIR -- PROGRAM…` executes the program. `stead-node main …` runs it on the serial console and
 //! powers the machine off when it exits. Both are started through `/proc/1/exe`, so the image needs no Stead files.
 
-use super::privileges::restrict;
+use super::{container, privileges::restrict};
 use rustix::{
     fs::{fchown, fstat, makedev},
     process::{Pid, Resource, Rlimit, Signal, getrlimit, ioctl_tiocsctty, kill_process, setrlimit, setsid},
@@ -19,7 +19,11 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, ExitCode},
 };
-use stead_spec::{privileges::Privileges, program::RESOURCES};
+use stead_spec::{
+    node::Container,
+    privileges::Privileges,
+    program::{Program, RESOURCES},
+};
 
 /// The serial console of a VM.
 const CONSOLE: &str = if cfg!(target_arch = "aarch64") { "/dev/ttyAMA0" } else { "/dev/ttyS0" };
@@ -116,8 +120,8 @@ fn apply_option(option: &str, user: &mut User, groups: &str) -> Result<(), Strin
 fn resource(name: &str) -> Option<Resource> {
     use Resource::*;
     let resources = [
-        As, Core, Cpu, Data, Fsize, Locks, Memlock, Msgqueue, Nice, Nofile, Nproc, Rss, Rtprio, Sigpending,
-        Stack,
+        As, Core, Cpu, Data, Fsize, Locks, Memlock, Msgqueue, Nice, Nofile, Nproc, Rss, Rtprio, Rttime,
+        Sigpending, Stack,
     ];
     RESOURCES.into_iter().zip(resources).find_map(|(own, resource)| (own == name).then_some(resource))
 }
@@ -138,13 +142,30 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
         Err(e) => return fail(e.to_string()),
     };
     let mut privileges = Privileges::UNRESTRICTED;
-    let mut others = options.iter().filter(|option| !privileges.apply_option(option));
+    let unset = options.iter().filter_map(|option| option.strip_prefix(Program::UNSET_OPTION));
+    let is_handled_later = |option: &str| {
+        [Container::START_OPTION, Container::ENTER_OPTION].contains(&option)
+            || option.starts_with(Program::UNSET_OPTION)
+    };
+    let mut others =
+        options.iter().filter(|option| !privileges.apply_option(option) && !is_handled_later(option));
     if let Err(reason) = others.try_for_each(|option| apply_option(option, &mut user, &groups)) {
         return fail(reason);
     }
     // Container runtimes also create a missing working directory.
-    let entered = fs::create_dir_all(directory).and_then(|()| std::env::set_current_dir(directory));
-    if let Err(e) = entered {
+    let created = fs::create_dir_all(directory);
+    if options.contains(&Container::START_OPTION) {
+        if let Err(e) = container::start(privileges == Privileges::UNRESTRICTED) {
+            return fail(format!("cannot start the container: {}", stead_os::chain(&e)));
+        }
+        // The launcher has emptied the directories in memory.
+        let _ = fs::create_dir_all(directory);
+    } else if options.contains(&Container::ENTER_OPTION)
+        && let Err(e) = container::enter()
+    {
+        return fail(stead_os::chain(&e));
+    }
+    if let Err(e) = created.and_then(|()| std::env::set_current_dir(directory)) {
         return fail(format!("cannot change directory to {directory}: {e}"));
     }
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
@@ -168,6 +189,9 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
     }
     let mut command = Command::new(program);
     command.args(arguments);
+    for name in unset {
+        command.env_remove(name);
+    }
     if user.uid != 0 {
         // Drop the values inherited from the root environment.
         for name in ["USER", "LOGNAME"] {

@@ -3,6 +3,7 @@
 //! The archive is a zstd-compressed tar with sparse disks:
 //! ```text
 //! cluster.json  pki/  nodes/<node>/{spec,disks}/  *backup.tar    copied from the cluster's directory
+//! shared.tar                                                     the volumes that several nodes share
 //! files/                                                         files that the cluster file refers to
 //! blobs/sha256/  images/                                         an image store with the cluster's images
 //! ```
@@ -31,6 +32,7 @@ use stead_cluster::{
     damage,
     error::{FileProblem, RequestError},
     sites,
+    state::shared_volumes,
 };
 use stead_core::{Digest, ImageName, NodeName};
 use stead_files::{
@@ -117,6 +119,10 @@ fn write(
         }
         disks.push(dir.join("disks"));
     }
+    shared_volumes::pack(&layout.dir(), scratch.path())?;
+    specs.extend(
+        Some(PathBuf::from(shared_volumes::ARCHIVE)).filter(|name| scratch.path().join(name).exists()),
+    );
     let backups = latest_backups(&layout.dir())?;
     let more = disks.into_iter().chain(backups).chain([Layout::LOADED_IMAGES.into()]);
     logins::copy_pki(layout, &scratch.path().join("pki"))?;
@@ -221,7 +227,7 @@ fn read(host: &Host, file: &Path, keys: Keys) -> Result<(LockedCluster, Option<S
     // Remove the images, which are now in the host's store.
     for entry in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten() {
         let name = entry.file_name();
-        let kept = ["cluster.json", "pki", "nodes", Layout::LOADED_IMAGES, FILES];
+        let kept = ["cluster.json", "pki", "nodes", Layout::LOADED_IMAGES, shared_volumes::ARCHIVE, FILES];
         if !kept.iter().any(|known| name == **known) && !backup_file::is_latest(&name) {
             let path = entry.path();
             let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -282,6 +288,7 @@ fn find_unexpected(top: &Path, dir: &Path) -> io::Result<Option<PathBuf>> {
         let is_packed = match parts[..] {
             [FILES] if kind.is_dir() => continue,
             [name] if backup_file::is_latest(name.as_ref()) => kind.is_file(),
+            [shared_volumes::ARCHIVE] => kind.is_file(),
             ["cluster.json"] | ["pki" | "images" | "blobs" | Layout::LOADED_IMAGES, ..] => true,
             ["nodes"] | ["nodes", _] | ["nodes", _, "spec" | "disks", ..] => true,
             _ => false,

@@ -8,7 +8,7 @@ use std::{
     path::{Component, Path, PathBuf},
     rc::Rc,
 };
-use stead_cluster::{Layout, Record, access::backup_file};
+use stead_cluster::{Layout, Record, access::backup_file, state::shared_volumes};
 use stead_core::format::{self, FormatError};
 use stead_image::{ImageError, archive::compression, store::space};
 
@@ -23,8 +23,16 @@ const MAX_HEADER_BYTES: u64 = 64 << 20;
 /// Assumed disk space overhead per entry.
 const BLOCK_BYTES: u64 = 4096;
 /// The top-level entries that `stead cluster save` writes, besides backups.
-const TOP_LEVEL: [&str; 7] =
-    ["cluster.json", "pki", "nodes", Layout::LOADED_IMAGES, super::FILES, "images", "blobs"];
+const TOP_LEVEL: [&str; 8] = [
+    "cluster.json",
+    "pki",
+    "nodes",
+    Layout::LOADED_IMAGES,
+    shared_volumes::ARCHIVE,
+    super::FILES,
+    "images",
+    "blobs",
+];
 
 /// Why an archive was rejected.
 #[derive(Debug, thiserror::Error)]

@@ -12,6 +12,7 @@ use stead_cluster::{
     down::DownMode,
     error::SnapshotProblem,
     plan::observed::ObservedNode,
+    state::shared_volumes,
 };
 use stead_core::{ImageName, NodeName};
 use stead_files::state;
@@ -164,6 +165,7 @@ fn copy_disks(Cluster { layout, .. }: &Cluster, files: &Files) -> Result<(), Clu
     let staged = layout.trash();
     files.write(&staged)?;
     copy::nodes(&layout.dir(), &staged, &layout.existing_nodes()?)?;
+    shared_volumes::pack(&layout.dir(), &staged)?;
     copy::if_present(&layout.dir(), &staged, BOOTED_AS)?;
     copy::if_present(&layout.dir(), &staged, Layout::LOADED_IMAGES)?;
     copy::if_present(&layout.dir(), &staged, leases::FILE)
@@ -185,6 +187,10 @@ fn publish(
                 snapshot.size_bytes += found.blocks() * 512;
             }
         }
+    }
+    if let Ok(found) = staged.join(shared_volumes::ARCHIVE).metadata() {
+        snapshot.disks.insert(shared_volumes::ARCHIVE.into(), found.len());
+        snapshot.size_bytes += found.len();
     }
     state::write_json(&staged.join(DESCRIPTION), &snapshot)?;
     state::private_dir(target.parent().unwrap_or(target))?;

@@ -329,6 +329,7 @@ fn stage(
     let nodes: Vec<NodeName> =
         entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
     copy::nodes(source, &staged, &nodes)?;
+    copy::if_present(source, &staged, stead_cluster::state::shared_volumes::ARCHIVE)?;
     copy::links_if_present(source, &staged, Layout::LOADED_IMAGES)?;
     // A cluster's origin does not change when it is reset.
     if layout.dir().exists() {

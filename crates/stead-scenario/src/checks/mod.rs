@@ -17,6 +17,7 @@ mod lost_writes;
 mod outage;
 pub(crate) mod proof;
 mod recovery;
+pub(crate) mod restart_policy;
 pub(crate) mod restarts;
 #[cfg(test)]
 mod tests;
@@ -48,6 +49,7 @@ const CHECKS: &[Configure] = &[
     exits::configure,
     log_patterns::configure,
     assertions::configure,
+    restart_policy::configure,
 ];
 
 pub(crate) trait Check {
@@ -58,6 +60,11 @@ pub(crate) trait Check {
 
     /// Returns false if the check runs only because it is a default.
     fn is_requested(&self) -> bool {
+        true
+    }
+
+    /// Returns false if the check is left out of the report of this history.
+    fn applies_to(&self, _: &History) -> bool {
         true
     }
 
@@ -140,7 +147,7 @@ fn run_checks(scenario: &Scenario, history: &History, is_selected: fn(&dyn Check
     for check in configured(&scenario.checks).filter(|check| is_selected(check.as_ref())) {
         // An interrupted run has not read the nodes' logs.
         let lacks_services = check.topic() == Topic::Services && history.services.is_none();
-        if lacks_services && !check.is_requested() {
+        if (lacks_services && !check.is_requested()) || !check.applies_to(history) {
             continue;
         }
         let mut workloads: Vec<usize> = (0..history.workloads.len()).collect();

@@ -1,7 +1,14 @@
 //! `restarts`: every service that ran before the faults runs again after them.
 
-use super::{Check, Subject, Topic, evidence::Evidence, finding::Judgement};
-use crate::{file::Checks, history::Stuck};
+use super::{
+    Check, Subject, Topic,
+    evidence::Evidence,
+    finding::{Judgement, QUOTE},
+};
+use crate::{
+    file::Checks,
+    history::{Exit, Stuck},
+};
 
 /// Services get at least this long, because a node waits up to 30 s before it restarts one.
 pub(crate) const MIN_TIME_US: u64 = 40_000_000;
@@ -26,7 +33,10 @@ impl Check for Restarts {
     }
 
     fn violation(&self, Subject { history, .. }: &Subject<'_>) -> Option<Judgement> {
-        let lines: Vec<String> = history.services.as_ref()?.stuck.iter().map(describe).collect();
+        let services = history.services.as_ref()?;
+        let lines = Vec::from_iter(
+            services.stuck.iter().map(|stuck| describe(stuck) + &last_output(stuck, &services.exits)),
+        );
         if lines.is_empty() {
             return None;
         }
@@ -56,4 +66,12 @@ fn describe(Stuck { node, service, reason }: &Stuck) -> String {
         Some(service) => format!("{service} on {node} did not start again: {reason}"),
         None => format!("{node} booted, but did not become ready: {reason}"),
     }
+}
+
+/// Quotes the exit that keeps a service down. An earlier one with the same status may have had a harmless reason.
+fn last_output(stuck: &Stuck, exits: &[Exit]) -> String {
+    let is_own = |exit: &&Exit| exit.node == stuck.node && Some(&exit.service) == stuck.service.as_ref();
+    let last =
+        exits.iter().filter(is_own).rfind(|exit| !exit.lines.is_empty()).filter(|_| stuck.has_exited());
+    last.into_iter().flat_map(|exit| &exit.lines).map(|line| format!("\n{QUOTE}{line}")).collect()
 }

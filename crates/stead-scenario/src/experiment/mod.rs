@@ -1,5 +1,6 @@
 //! A scenario together with its cluster.
 
+mod containers;
 mod names;
 mod step;
 mod survey;
@@ -94,13 +95,14 @@ impl Experiment {
         self.cluster.spec.engine_kind().is_some_and(|engine| !engine.is_none())
     }
 
-    /// Returns the networks whose links a random fault of a node's traffic must hit. In a lab with routers, those are all that
+    /// Returns the networks whose links a random fault of a node's traffic must hit. For containers, and in a lab with routers, those are all that
     /// the node is on, because the engine and the services may use any. `node` can also be a target, which stands for any member.
     pub(crate) fn data_networks(&self, node: &str) -> Vec<&str> {
         let nodes = &self.topology.nodes;
         let spec = &self.cluster.spec;
-        let is_lab =
-            nodes.iter().any(|node| node.forwards) || spec.networks.iter().any(|network| network.engine);
+        let is_lab = nodes.iter().any(|node| node.forwards)
+            || spec.networks.iter().any(|network| network.engine)
+            || spec.has_only_containers();
         let candidates = match self.topology.node(node) {
             Some(node) => vec![node.name.clone()],
             None => self.members(),
@@ -125,6 +127,7 @@ impl Experiment {
         let workloads = self.scenario.workload.iter().map(Workload::name).collect();
         History {
             writable_mounts,
+            restart_limits: self.restart_limits(),
             watches_calls: !spec.watch.calls.is_empty(),
             ..History::new(seed, workloads)
         }

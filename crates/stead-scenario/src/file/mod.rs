@@ -106,10 +106,11 @@ pub struct Workload {
     /// A node on which to repeat the `ready` commands of the cluster file's services, and to connect to `ports`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<NodeName>,
-    /// The TCP ports for `probe`. A port counts once it has accepted a connection, and one that never does gets a warning.
+    /// The TCP ports for `probe`. A port must keep answering as it did at first. One that never accepts a connection gets a
+    /// warning.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
-    /// The time limit for one request of a probe. Defaults to 1s, or to 10s for a command of `probe`.
+    /// The time limit for one request of a probe. Defaults to 1s. For `probe`, an answer may take 5s and a command 10s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Time>,
     /// A shell command that prints its operations as JSON lines until it gets SIGTERM.

@@ -22,7 +22,7 @@ pub(crate) use stored::MAX_TIME_US;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 use stead_spec::faults::Fault;
 
 const SCHEMA: u32 = 1;
@@ -74,6 +74,9 @@ pub struct History {
     /// The host's directories that nodes can write to. A power cut loses nothing there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub writable_mounts: Vec<WritableMount>,
+    /// How often Docker would restart the service of a node after a crash, if that has a limit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub restart_limits: BTreeMap<String, u32>,
     /// Whether the nodes intercepted the system calls of services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub watches_calls: bool,
@@ -140,6 +143,7 @@ impl History {
             idle: Vec::new(),
             refusing: Vec::new(),
             writable_mounts: Vec::new(),
+            restart_limits: BTreeMap::new(),
             watches_calls: false,
             services: None,
             operations: Vec::new(),

@@ -58,7 +58,7 @@ pub struct Exit {
     /// The message of a panic, an uncaught exception or another report of a crash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub panic: Option<String>,
-    /// The frames of that report, or else the last lines. Of the exits without a crash, only the first ones have them.
+    /// The frames of that report, or else the last lines. Of the exits without a crash, only the first ones and the last have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lines: Vec<String>,
     /// Whether the log was too long to keep all lines before the exit, so that a panic may be unknown.

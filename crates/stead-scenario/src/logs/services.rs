@@ -27,7 +27,7 @@ const LAST_WORDS_US: i64 = 1_000_000;
 const MAX_SIGNAL: u8 = 64;
 /// How far a node's clock may be ahead of the host's.
 const CLOCK_TOLERANCE_US: i64 = 2_000_000;
-/// The exits of a service with one status that keep their last lines.
+/// So many exits of a service with one status keep their last lines, and so does the latest.
 const DETAILED_EXITS: usize = 20;
 
 impl Logs {
@@ -101,6 +101,7 @@ fn add_events(services: &mut Services, node: &str, lines: &[Line]) {
     // The earliest time of each program's current output.
     let mut since_us: HashMap<String, i64> = HashMap::new();
     let mut counts: HashMap<(String, String), usize> = HashMap::new();
+    let mut latest: HashMap<(String, String), usize> = HashMap::new();
     for line in lines.iter().filter(|line| line.source == NODE_LOG) {
         let Some(Event { name, time_us, status, may_panic }) = Event::parse(line) else { continue };
         // A line with the same time as an exit belongs to the program that has exited.
@@ -131,9 +132,15 @@ fn add_events(services: &mut Services, node: &str, lines: &[Line]) {
             .collect();
         recent.reverse();
         add_report(&mut exit, &recent);
-        if exit.lines.is_empty() && (*count <= DETAILED_EXITS || exit.crash().is_some()) {
+        if exit.lines.is_empty() {
             exit.lines = output.take(LAST_LINES).map(Line::shown).collect();
             exit.lines.reverse();
+        }
+        if *count > DETAILED_EXITS
+            && exit.crash().is_none()
+            && let Some(previous) = latest.insert((name.clone(), exit.status.clone()), services.exits.len())
+        {
+            services.exits[previous].lines.clear();
         }
         services.exits.push(exit);
     }

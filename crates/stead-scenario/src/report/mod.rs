@@ -11,7 +11,7 @@ mod timeline;
 
 use crate::{
     KnownPoint, Scenario,
-    checks::{Finding, Verdict, assertions, availability, counted, exits, seconds},
+    checks::{Finding, Verdict, assertions, availability, counted, exits, restart_policy, seconds},
     file::Assertions,
     history::{Assertion, History, Outcome},
     logs::Excerpts,
@@ -30,6 +30,9 @@ pub struct Report {
     pub verdict: Verdict,
     /// What went wrong outside the runs.
     pub problems: Vec<String>,
+    /// What a test of a compose file cannot show.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub not_checked: Vec<String>,
     /// The digests of the images and files that were tested.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub inputs: BTreeMap<String, String>,
@@ -117,6 +120,7 @@ impl Report {
             scenario: scenario.to_owned(),
             verdict: Verdict::Inconclusive,
             problems: Vec::new(),
+            not_checked: Vec::new(),
             inputs: BTreeMap::new(),
             runs: Vec::new(),
             coverage: None,
@@ -203,9 +207,11 @@ impl RunReport {
         self.findings.iter().find(|finding| finding.verdict == self.verdict)
     }
 
-    /// Returns when the first check broke.
+    /// Returns when the first check broke. A missing restart policy counts only if nothing else has failed.
     pub(crate) fn moment_us(&self) -> Option<u64> {
-        self.findings.iter().filter_map(|finding| finding.moment_us).min()
+        let moments =
+            self.findings.iter().filter_map(|it| Some((it.check == restart_policy::NAME, it.moment_us?)));
+        moments.min().map(|(_, moment_us)| moment_us)
     }
 
     /// Returns the positions of the faults in the schedule, the nearest to the failure first.

@@ -1,7 +1,7 @@
 //! The report for the terminal.
 
 use super::{FaultReport, Report, RunReport, WorkloadReport, seconds};
-use crate::checks::{Finding, Verdict, counted};
+use crate::checks::{Finding, Verdict, counted, restart_policy};
 use std::fmt;
 use stead_core::text::one_line;
 
@@ -13,7 +13,10 @@ const MOMENT_US: u64 = 50_000;
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Of several runs, only the first with the worst verdict is shown in full.
-        let detailed = self.runs.iter().find(|run| run.verdict == self.verdict).map(|run| run.seed);
+        let worst = self.runs.iter().filter(|run| run.verdict == self.verdict);
+        let only_lacks_policy =
+            |run: &&RunReport| run.decisive_finding().is_some_and(|it| it.check == restart_policy::NAME);
+        let detailed = worst.min_by_key(only_lacks_policy).map(|run| run.seed);
         for run in &self.runs {
             let RunReport { seed, verdict, .. } = run;
             let has_passed = *verdict == Verdict::Passed;
@@ -44,6 +47,9 @@ impl fmt::Display for Report {
         }
         if let Some(coverage) = self.coverage_summary() {
             writeln!(f, "{coverage}")?;
+        }
+        for gap in self.not_checked.iter().filter(|_| !self.runs.is_empty()) {
+            writeln!(f, "not checked: {}", one_line(gap))?;
         }
         writeln!(f, "{}", one_line(self.headline()))
     }

@@ -9,6 +9,7 @@ mod faults;
 mod journal;
 mod node_probe;
 mod nodes;
+mod port_probe;
 mod probe;
 mod process;
 mod quote;

@@ -2,11 +2,13 @@
 
 use super::{
     Shell,
+    port_probe::Port,
     probe::{ProbeError, ProbeLog, within},
     quote::{self, Quote},
 };
 use crate::{file::Workload, history::RecordError};
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use futures_util::future::join_all;
+use std::{net::SocketAddr, time::Duration};
 use stead_cluster::access::{dial::NetnsDialer, remote};
 use stead_core::NodeName;
 use stead_spec::{
@@ -23,8 +25,6 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 /// A slow command pauses this many times as long as it ran, so that it leaves the CPUs to the system.
 const PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-const CONNECT_TIMEOUT: Time = Time(1_000_000);
-/// The same as that of the node's own readiness check.
 const COMMAND_TIMEOUT: Time = Time(10_000_000);
 
 struct Probe<'a> {
@@ -32,8 +32,7 @@ struct Probe<'a> {
     workload: &'a Workload,
     node: &'a NodeName,
     health_checks: Vec<HealthCheck>,
-    /// The ports that have accepted a connection. Compose files often publish some that the service does not use.
-    open_ports: BTreeSet<u16>,
+    ports: Vec<Port>,
 }
 
 /// A service's readiness command.
@@ -59,7 +58,8 @@ pub(super) async fn run(
 ) -> Result<(), RecordError> {
     let services = shell.experiment.services_of(node);
     let health_checks = services.into_iter().filter_map(HealthCheck::of).collect();
-    let mut probe = Probe { shell, workload, node, health_checks, open_ports: BTreeSet::new() };
+    let ports = workload.ports.iter().copied().map(Port::new).collect();
+    let mut probe = Probe { shell, workload, node, health_checks, ports };
     while !*stop.borrow() {
         let began = Instant::now();
         log.invoke("probe")?;
@@ -68,29 +68,36 @@ pub(super) async fn run(
         let pause = began.elapsed() * PAUSE_FACTOR;
         sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
-    for port in workload.ports.iter().filter(|port| !probe.open_ports.contains(port)) {
-        log.journal.step(&format!(
-            "warning: port {port} of {node} never accepted a connection, so it was not checked"
-        ));
+    for port in &probe.ports {
+        if let Some(gap) = port.gap() {
+            log.journal.step(&format!("warning: port {} of {node} {gap}", port.number));
+        }
     }
     Ok(())
 }
 
 impl Probe<'_> {
     async fn check(&mut self) -> Result<(), ProbeError> {
+        let address = self.shell.experiment.address_of(self.node).ok_or(ProbeError::NoAddress)?;
+        let dialer = NetnsDialer::new(self.shell.netns());
+        // If the node has health checks, the workload's timeout applies to them instead.
+        let limit = self.workload.timeout.filter(|_| self.health_checks.is_empty());
+        let checks = self
+            .ports
+            .iter_mut()
+            .map(|port| port.check(&dialer, SocketAddr::new(address, port.number), limit));
+        let results = join_all(checks).await;
         let mut last_error = None;
-        for &port in &self.workload.ports {
-            match self.connect(port).await {
-                Ok(()) => {
-                    self.open_ports.insert(port);
-                }
-                Err(error) if self.open_ports.contains(&port) => return Err(error),
-                Err(error) => last_error = Some(error),
+        for (port, result) in self.ports.iter().zip(results) {
+            match result.map_err(|error| ProbeError::Port(port.number, Box::new(error))) {
+                // Compose files often publish ports that the service does not use.
+                Err(error) if !port.was_open() => last_error = Some(error),
+                result => result?,
             }
         }
         // Without a health check, at least one port must have accepted a connection.
         if let Some(error) = last_error
-            && self.open_ports.is_empty()
+            && !self.ports.iter().any(Port::was_open)
             && self.health_checks.is_empty()
         {
             return Err(error);
@@ -101,21 +108,6 @@ impl Probe<'_> {
             result.map_err(|error| ProbeError::HealthCheck(Box::new(error)))?;
         }
         Ok(())
-    }
-
-    async fn connect(&self, port: u16) -> Result<(), ProbeError> {
-        let address = self.shell.experiment.address_of(self.node).ok_or(ProbeError::NoAddress)?;
-        let dialer = NetnsDialer::new(self.shell.netns());
-        let connect = async {
-            dialer.connect_once(SocketAddr::new(address, port)).await?;
-            Ok(())
-        };
-        // If the node has health checks, the workload's timeout applies to them instead.
-        let limit = match self.workload.timeout {
-            Some(limit) if self.health_checks.is_empty() => limit,
-            _ => CONNECT_TIMEOUT,
-        };
-        within(limit, connect).await.map_err(|error| ProbeError::Port(port, Box::new(error)))
     }
 
     async fn execute(&self, HealthCheck { service, request }: &HealthCheck) -> Result<(), ProbeError> {

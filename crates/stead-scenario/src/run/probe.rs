@@ -37,6 +37,8 @@ pub(super) enum ProbeError {
     Cluster(#[from] ClusterError),
     #[error("{}", chain(.0))]
     Agent(#[from] ClientError),
+    #[error("the connection ended without an HTTP response")]
+    NoResponse,
     #[error("the node has no address")]
     NoAddress,
     #[error("exit code {code}{output}")]
@@ -97,10 +99,10 @@ pub(super) async fn run(
     Ok(())
 }
 
-pub(super) async fn within(
+pub(super) async fn within<T>(
     limit: Time,
-    request: impl Future<Output = Result<(), ProbeError>>,
-) -> Result<(), ProbeError> {
+    request: impl Future<Output = Result<T, ProbeError>>,
+) -> Result<T, ProbeError> {
     match timeout(Duration::from_micros(limit.0), request).await {
         Ok(result) => result,
         Err(_) => Err(ProbeError::Timeout(limit)),

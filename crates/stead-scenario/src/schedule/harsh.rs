@@ -125,10 +125,15 @@ impl Planner<'_> {
         let mut faults = Vec::new();
         // The workload needs a moment to store something that a fault can lose.
         let mut now = self.generator.within(5..=15).min(end / 6);
-        let major = if is_first { self.mix.major_kinds() } else { Vec::new() };
-        // These faults leave half of the time to the others.
+        let mut major = self.mix.major_kinds();
+        // These faults leave at least half of the time to the others.
         let share =
             (end.saturating_sub(now) / 2 / major.len().max(1) as u64).clamp(MIN_TICKS + 1, self.longest + 1);
+        // A compose file is often tested with only one seed, whichever that is.
+        let is_compose = self.experiment.cluster.spec.has_only_containers();
+        major.retain(|kind| {
+            is_first || (is_compose && matches!(kind, Kind::Kill | Kind::Partition | Kind::PowerCut))
+        });
         for kind in major {
             let window = Window { start: now, length: share - 1 };
             if window.end() <= end {

@@ -17,7 +17,6 @@ pub use threads::STACK_BYTES;
 
 use crate::{
     Experiment, OutputDir, ScenarioError,
-    checks::Verdict,
     report::{Report, RunReport},
     run::{
         SurveyError,
@@ -164,6 +163,7 @@ impl<'a> Session<'a> {
 
         let Clusters { host, experiment, .. } = self.clusters;
         report.inputs = inputs::digests(host, experiment);
+        report.not_checked = experiment.not_checked();
         self.set_up(report)?;
         let of_runs = Inputs::of_runs(experiment);
         self.survey(report)?;
@@ -191,8 +191,8 @@ impl<'a> Session<'a> {
                 return None;
             }
             let run = self.run_seed(*seed, permit);
-            has_failed
-                .fetch_or(!run.as_ref().is_ok_and(|run| run.verdict != Verdict::Failed), Ordering::Relaxed);
+            let goes_on = run.as_ref().is_ok_and(|run| search::failed_checks(run).next().is_none());
+            has_failed.fetch_or(!goes_on, Ordering::Relaxed);
             Some(run)
         });
         let mut first_error = None;

@@ -3,7 +3,7 @@
 use super::{Purpose, Session, attempt::Attempt, secrets};
 use crate::{
     Scenario, ScenarioError,
-    checks::Verdict,
+    checks::{Verdict, restart_policy},
     output::{self, RunDir},
     report::{RunReport, Smallest},
     schedule::Schedule,
@@ -18,7 +18,7 @@ const CONFIRMATIONS: usize = 5;
 
 /// Returns the first run with the failure that most seeds have. A rare failure would seldom recur in a shorter schedule.
 pub(super) fn most_typical(runs: &[RunReport]) -> Option<&RunReport> {
-    let failed = runs.iter().filter(|run| run.verdict == Verdict::Failed);
+    let failed = runs.iter().filter(|run| failed_checks(run).next().is_some());
     failed.min_by_key(|run| Reverse(runs.iter().filter(|other| fails_alike(run, other)).count()))
 }
 
@@ -27,9 +27,10 @@ fn fails_alike(run: &RunReport, other: &RunReport) -> bool {
     failed_checks(run).any(|check| failed_checks(other).any(|other_check| other_check == check))
 }
 
-fn failed_checks(run: &RunReport) -> impl Iterator<Item = &str> {
+/// A missing restart policy is left out, because any crash shows it. It must not end or mislead the search for other failures.
+pub(super) fn failed_checks(run: &RunReport) -> impl Iterator<Item = &str> {
     let failures = run.findings.iter().filter(|finding| finding.verdict == Verdict::Failed);
-    failures.map(|finding| finding.check.as_str())
+    failures.map(|finding| finding.check.as_str()).filter(|check| *check != restart_policy::NAME)
 }
 
 /// Runs the candidates of one search on real clusters.

@@ -266,6 +266,8 @@ pub struct ServiceStatus {
 
 /// The start of [`ServiceStatus::last_exit`] if the service's program could not be executed.
 pub const CANNOT_START: &str = "cannot start";
+/// The start of [`ServiceStatus::check_error`] once a container's health check has used up its retries.
+pub const UNHEALTHY: &str = "it is unhealthy";
 /// The end of an exit status if the kernel has killed the program for lack of memory.
 pub const OUT_OF_MEMORY: &str = " (out of memory)";
 /// The directories below `/var/log` that have the logs and assertions of services, and the logs of engines, instances and pods.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The resources that [`Program::limits`] can name, as in getrlimit(2).
-pub const RESOURCES: [&str; 15] = [
+pub const RESOURCES: [&str; 16] = [
     "as",
     "core",
     "cpu",
@@ -19,6 +19,7 @@ pub const RESOURCES: [&str; 15] = [
     "nproc",
     "rss",
     "rtprio",
+    "rttime",
     "sigpending",
     "stack",
 ];
@@ -63,13 +64,29 @@ pub struct ImageSettings {
     pub volumes: Vec<String>,
     /// The TCP ports of `EXPOSE`.
     pub ports: Vec<u16>,
-    /// The `Test` of `HEALTHCHECK`, such as `["CMD", "true"]`. Empty if there is none.
-    pub health_test: Vec<String>,
+    pub health: HealthCheck,
+    /// The words of `SHELL`. Empty for the default.
+    pub shell: Vec<String>,
+}
+
+/// The health check of an image or a compose service. `None` leaves a setting to the image, or else to Docker's default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct HealthCheck {
+    /// Starts with `CMD`, `CMD-SHELL` or `NONE`. Empty if it is not set.
+    pub test: Vec<String>,
+    pub interval_us: Option<u64>,
+    pub timeout_us: Option<u64>,
+    pub start_period_us: Option<u64>,
+    pub start_interval_us: Option<u64>,
+    pub retries: Option<u32>,
 }
 
 impl Program {
     /// The path of `stead-node` on a node whose image has no files of Stead.
     pub const LAUNCHER: &str = "/proc/1/exe";
+
+    /// The start of the option that removes one of the node's default variables.
+    pub const UNSET_OPTION: &str = "--unset=";
 
     /// Returns an image's program. An `entrypoint` also discards the image's arguments, and `arguments` replace them.
     pub fn of_image(
@@ -96,12 +113,18 @@ impl Program {
     /// Returns the command line that starts the program inside a node. `mode` is the `stead-node` subcommand, `as` or
     /// `main`.
     pub fn launch_command(&self, mode: &str) -> Vec<String> {
+        self.launch_command_with(mode, &[])
+    }
+
+    /// Like [`Self::launch_command`], with further options.
+    pub fn launch_command_with(&self, mode: &str, options: &[String]) -> Vec<String> {
         let mut words = [Self::LAUNCHER, mode, &self.user, &self.directory].map(str::to_owned).to_vec();
         words.extend(self.groups.iter().map(|group| format!("--group={group}")));
         words.extend(
             self.limits.iter().map(|(name, limit)| format!("--limit={name}:{}:{}", limit.soft, limit.hard)),
         );
         words.extend(self.privileges.into_iter().flat_map(Privileges::options));
+        words.extend_from_slice(options);
         words.push("--".to_owned());
         words.extend_from_slice(&self.command);
         words

@@ -6,7 +6,10 @@
 
 mod container;
 
-pub use container::{Container, HOST_FILES, SECRET_FILES, Sharing, Volume};
+pub use container::{
+    Container, Dns, HOST_FILES, HealthTiming, InlineFile, NetworkUse, Process, SECRET_FILES, SHARED_FILES,
+    Sharing, Volume,
+};
 use stead_core::KeyError;
 pub use stead_core::engine::ENGINE_PORT;
 

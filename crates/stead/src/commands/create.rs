@@ -124,6 +124,7 @@ impl Run for Create {
                 &Consent::default(),
                 &fetch,
                 &self.launch,
+                None,
                 self.json,
             ));
         }

@@ -93,6 +93,9 @@ struct DryRun<'a> {
     /// Omitted for clusters without routers, routes, bonds or VLANs.
     #[serde(skip_serializing_if = "Option::is_none")]
     topology: Option<Topology>,
+    /// The values that were read from a compose file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compose: Option<&'a serde_json::Value>,
 }
 
 impl Run for Up {
@@ -153,7 +156,7 @@ impl Up {
     fn apply_file(&self, app: &App, file: &Path) -> Result<Exit> {
         let (name, text) = read_file(app, file)?;
         let mut parameters = Parameters::new(&self.set);
-        let mut origin = None;
+        let (mut origin, mut values) = (None, None);
         let request = if is_compose_file(&text) {
             let mut compose = ComposeFile::read(&app.context, &name, &text, &mut parameters)?;
             input::refuse_unused(parameters.unused())?;
@@ -165,6 +168,7 @@ impl Up {
                 }
             }
             compose.warn(app);
+            values = (self.dry_run && self.json).then(|| compose.values());
             compose.refuse_erasure(app, &self.erase)?;
             compose.convert(app, if self.for_test { Purpose::Test } else { Purpose::Up })?.request
         } else {
@@ -173,7 +177,7 @@ impl Up {
             request
         };
         let is_implicit = self.name.is_none() && file != "-";
-        let applied = self.apply(app, request, is_implicit);
+        let applied = self.apply(app, request, is_implicit, values.as_ref());
         // A failed start may have created volumes too.
         if let Some((origin, cluster)) = origin.filter(|_| !self.dry_run) {
             origin.save(&app.host, &cluster)?;
@@ -184,14 +188,20 @@ impl Up {
         })
     }
 
-    /// `is_implicit` is whether only the name in a file selects the cluster.
-    fn apply(&self, app: &App, request: UpRequest, is_implicit: bool) -> Result<Exit> {
+    /// `is_implicit` is whether only the name in a file selects the cluster. `compose` is for a dry run.
+    fn apply(
+        &self,
+        app: &App,
+        request: UpRequest,
+        is_implicit: bool,
+        compose: Option<&serde_json::Value>,
+    ) -> Result<Exit> {
         let takeover = |request: &UpRequest| Takeover::find(app, request).filter(|_| is_implicit);
         if let Some(takeover) = takeover(&request) {
             app.output.print_err(format_args!("warning: {takeover}"));
         }
         if self.dry_run {
-            return self.print_plan(app, request, Origin::File);
+            return self.print_plan(app, request, Origin::File, compose);
         }
         preflight::prepare(app, &request.spec, &[])?;
         app.block_on(async {
@@ -209,7 +219,7 @@ impl Up {
     fn resume(&self, app: &App, name: &ClusterName) -> Result<Exit> {
         let request = cluster::recorded_request(&Cluster::inspect(&app.host, name)?)?;
         if self.dry_run {
-            return self.print_plan(app, request, Origin::Record);
+            return self.print_plan(app, request, Origin::Record, None);
         }
         preflight::prepare(app, &request.spec, &[])?;
         app.block_on(async {
@@ -236,11 +246,17 @@ impl Up {
         failed.map_or(Ok(Exit::SUCCESS), Err)
     }
 
-    fn print_plan(&self, app: &App, request: UpRequest, origin: Origin) -> Result<Exit> {
+    fn print_plan(
+        &self,
+        app: &App,
+        request: UpRequest,
+        origin: Origin,
+        compose: Option<&serde_json::Value>,
+    ) -> Result<Exit> {
         let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
         missing::ensure_release(app, &request.spec)?;
         preflight::join_session(app, &request.spec)?;
-        app.block_on(dry_run(app, request, &self.consent(origin), &fetch, &[], self.json))
+        app.block_on(dry_run(app, request, &self.consent(origin), &fetch, &[], compose, self.json))
     }
 }
 
@@ -329,12 +345,14 @@ pub async fn dry_run(
     consent: &Consent,
     fetch: &[ImageName],
     launch: &[String],
+    compose: Option<&serde_json::Value>,
     json: bool,
 ) -> Result<Exit> {
     if let Ok(Some(old)) = stead_cluster::Record::load(&app.host.layout(&request.spec.name)) {
         request.spec.keep_link_numbers(&old.spec);
     }
-    let topology = Topology::from_spec(&request.spec).ok().filter(|topology| !topology.is_plain());
+    let topology = Topology::from_spec(&request.spec).ok();
+    let topology = topology.filter(|topology| !topology.is_plain() && !request.spec.has_only_containers());
     let (cluster, nodes) = (request.spec.name.clone(), request.spec.node_names().len());
     let mut plan = None;
     if preflight::images_to_fetch(app, &request.spec, &[]).is_empty() {
@@ -348,7 +366,7 @@ pub async fn dry_run(
     }
     let sources = fetch.iter().map(|image| missing::sources(app, image)).collect::<Result<Vec<_>>>()?;
     if json {
-        app.output.json(&DryRun { plan, fetch, launch, topology })?;
+        app.output.json(&DryRun { plan, fetch, launch, topology, compose })?;
         return Ok(Exit::SUCCESS);
     }
     let mut text = topology.map(|topology| topology.to_string()).unwrap_or_default();

@@ -1,6 +1,7 @@
 //! The benchmarks, one per file.
 
 pub mod cold_build;
+pub mod compose;
 pub mod first_cluster;
 pub mod first_kubernetes;
 pub mod kubernetes;

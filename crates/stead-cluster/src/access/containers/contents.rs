@@ -33,6 +33,8 @@ pub struct Image {
     pub(super) by_digest: Option<String>,
     /// Whether the image has a variant for the nodes' platform.
     pub is_native: bool,
+    /// Whether its index lists a variant that the archive lacks.
+    pub(super) is_partial: bool,
 }
 
 /// The images of an archive.
@@ -75,6 +77,7 @@ struct Platforms {
     has_native: bool,
     /// Attestations have the platform `unknown/unknown`.
     has_attestation: bool,
+    has_absent: bool,
     /// The first other platform, as `OS/ARCHITECTURE`.
     foreign: Option<String>,
 }
@@ -96,6 +99,7 @@ impl Platforms {
         Self {
             has_native: self.has_native || other.has_native,
             has_attestation: self.has_attestation || other.has_attestation,
+            has_absent: self.has_absent || other.has_absent,
             foreign: self.foreign.or(other.foreign),
         }
     }
@@ -181,6 +185,7 @@ impl Documents {
         check_count(depth, MAX_NESTING, "nested indexes")?;
         let blob = self.blob(descriptor);
         let mut platforms = Platforms::of_config(self.blob(&blob["config"]));
+        platforms.has_absent = blob.is_null();
         for nested in blob["manifests"].as_array().into_iter().flatten() {
             platforms = platforms.union(self.platforms(nested, depth + 1, known)?);
         }
@@ -252,8 +257,15 @@ fn classify(entries: &[Entry<'_>]) -> Contents {
                     .names()
                     .pop(),
                 is_native: foreign.is_none(),
+                is_partial: platforms.has_absent,
             },
-            None => Image { imported_as: name.clone(), name, by_digest: None, is_native: foreign.is_none() },
+            None => Image {
+                imported_as: name.clone(),
+                name,
+                by_digest: None,
+                is_native: foreign.is_none(),
+                is_partial: platforms.has_absent,
+            },
         });
     }
     contents.named.reverse();
@@ -294,6 +306,7 @@ mod tests {
             imported_as: "app:1".into(),
             by_digest: Some(format!("docker.io/library/app@sha256:{manifest}")),
             is_native: false,
+            is_partial: false,
         };
         let Contents { named, problems } = read(&archive[..]).unwrap();
         assert_eq!(named, [only]);

@@ -2,11 +2,13 @@
 //! boot are handled by `stead-image`, which builds them into a layer.
 
 mod contents;
+mod engine;
 mod kept;
 mod source;
 
 pub use contents::Image;
-pub use source::{Archive, ContainerEngine, SourceError};
+pub use engine::{BuildRequest, ContainerEngine};
+pub use source::{Archive, SourceError};
 
 use crate::{ClusterError, Events, Host, Layout, Record, access::remote, blocking::blocking, error::chain};
 use futures_util::future::join_all;

@@ -2,6 +2,7 @@
 //!
 //! A stream is first copied to an unnamed file, so that every node reads it at its own pace and nothing is left behind.
 
+use super::ContainerEngine;
 use super::contents::{self, Contents, ContentsError, Image};
 use std::{
     fs::File,
@@ -10,65 +11,10 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
     thread,
-    time::Duration,
 };
 use stead_core::{Architecture, Failure, FailureKind};
 use stead_image::archive::compression::{Compression, decompressed};
-use stead_os::{CommandError, Program, chain, command};
-
-/// The timeout for looking up an image in Docker or podman.
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
-const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// A container engine on this host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ContainerEngine {
-    Docker,
-    Podman,
-}
-
-impl ContainerEngine {
-    /// The engines in the order in which they are searched.
-    pub const ALL: [Self; 2] = [Self::Docker, Self::Podman];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Docker => "docker",
-            Self::Podman => "podman",
-        }
-    }
-
-    /// The user's environment selects the daemon, the context and the storage.
-    fn program(self) -> Program {
-        let path = command::find_preferring_user_path(self.name());
-        Program::new(path.unwrap_or_else(|| self.name().into())).inherit_env()
-    }
-
-    /// Returns the ID of an image in the engine's store, or the engine's name and why it has none.
-    pub fn image_id(self, name: &str) -> Result<String, String> {
-        let inspect = self.program().args(["image", "inspect", "--format={{.Id}}", "--", name]);
-        let reason = match inspect.timeout(INSPECT_TIMEOUT).run() {
-            Ok(output) => return Ok(output.text().trim().to_owned()),
-            Err(CommandError::Missing { .. }) => "not installed".to_owned(),
-            Err(CommandError::Failed { output, .. }) => {
-                output.trim().lines().last().unwrap_or_default().to_owned()
-            }
-            Err(e) => chain(&e),
-        };
-        Err(format!("{}: {reason}", self.name()))
-    }
-
-    /// Writes an image of the engine's store to a new archive.
-    pub fn save(self, name: &str, archive: &Path) -> Result<(), CommandError> {
-        self.program()
-            .args(["save", "--output"])
-            .arg(archive)
-            .args(["--", name])
-            .timeout(SAVE_TIMEOUT)
-            .run()
-            .map(drop)
-    }
-}
+use stead_os::CommandError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
@@ -186,13 +132,13 @@ impl Archive {
         Self::from_stream(&label, stream, spool)
     }
 
-    /// Returns whether this is an uncompressed tar file without images for another architecture.
+    /// Returns whether this is an uncompressed tar file with only complete images for this architecture.
     pub(super) fn is_plain(&self) -> bool {
         const MAGIC_OFFSET: u64 = 257;
         let mut magic = [0; 5];
         self.file.read_exact_at(&mut magic, MAGIC_OFFSET).is_ok()
             && magic == *b"ustar"
-            && self.images.iter().all(|image| image.is_native)
+            && self.images.iter().all(|image| image.is_native && !image.is_partial)
     }
 
     /// Opens a file or a named pipe. `spool` is the directory for temporary files.
@@ -264,7 +210,7 @@ mod tests {
         write("c.json", &format!(r#"{{"architecture": "{}"}}"#, Architecture::HOST.name()));
         write("manifest.json", r#"[{"Config": "c.json", "RepoTags": ["app:1"]}]"#);
         let path = dir.path().join("app.tar.xz");
-        let pack = Program::new("tar").arg("-cJf").arg(&path).arg("-C").arg(dir.path());
+        let pack = stead_os::Program::new("tar").arg("-cJf").arg(&path).arg("-C").arg(dir.path());
         pack.args(["c.json", "manifest.json"]).run().unwrap();
         let archive = Archive::from_path(&path, dir.path()).unwrap();
         assert!(archive.is_plain() && archive.images[0].name == "docker.io/library/app:1", "{archive:?}");

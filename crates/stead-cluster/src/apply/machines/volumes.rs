@@ -3,7 +3,10 @@
 use crate::{
     ClusterError, Layout, LockedCluster, migrate,
     plan::state_disk,
-    state::volumes::{StoredVolume, copy_durably, host_source, last_spec, new_volume},
+    state::{
+        shared_volumes,
+        volumes::{StoredVolume, copy_durably, host_source, last_spec, new_volume},
+    },
 };
 use std::{
     fs,
@@ -55,6 +58,12 @@ pub fn keep_anonymous(cluster: &LockedCluster) -> Result<Vec<(NodeName, PathBuf)
 /// Call this before the node's stored spec is replaced. Blocks.
 pub(super) fn prepare(machine: &NodeMachine, spec: &NodeSpec) -> Result<(), ClusterError> {
     let _turn = ONE_AT_A_TIME.lock();
+    // The machine's directory is `<cluster>/nodes/<node>`.
+    let cluster_dir = machine.dir.ancestors().nth(2).unwrap_or(&machine.dir);
+    shared_volumes::unpack(cluster_dir)?;
+    for on_node in spec.container.iter().flat_map(|container| container.shared_directories()) {
+        create_directory(&shared_volumes::directory(cluster_dir, &on_node).join(Sharing::DATA))?;
+    }
     for volume in spec.container.iter().flat_map(|container| &container.volumes) {
         let Some((source, sharing)) = host_source(machine, spec, volume) else { continue };
         let stored = StoredVolume(source.to_owned());
@@ -64,6 +73,7 @@ pub(super) fn prepare(machine: &NodeMachine, spec: &NodeSpec) -> Result<(), Clus
                 stored.reserve(&machine.cluster).and_then(|()| create_directory(&stored.data()))?
             }
             Sharing::External => stored.mark_external()?,
+            Sharing::Cluster => {}
         }
     }
     migrate::move_volumes(machine, spec)

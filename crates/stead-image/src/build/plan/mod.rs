@@ -304,6 +304,9 @@ impl Job {
         if self.recipe.kind == RecipeKind::Container {
             key.text(if self.uncompressed { "container-plain-1" } else { "container-1" });
             key.text(&json(&self.recipe.container));
+            if !files::assumes_merged_usr(&self.recipe) {
+                key.text("paths-as-written");
+            }
             for digest in self.embedded.digests() {
                 key.text(digest.as_str());
             }

@@ -50,7 +50,7 @@ impl Run for Scale {
             if self.dry_run {
                 let request = scaled_request(&Cluster::inspect(&app.host, &self.cluster)?, role, self.count)?;
                 let fetch = preflight::images_to_fetch(app, &request.spec, &[]);
-                return up::dry_run(app, request, &consent, &fetch, &[], self.json).await;
+                return up::dry_run(app, request, &consent, &fetch, &[], None, self.json).await;
             }
             let cluster = up::open(app, &self.cluster).await?;
             let request = scaled_request(&cluster, role, self.count)?;

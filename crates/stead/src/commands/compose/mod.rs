@@ -1,35 +1,23 @@
-//! Turns a compose file into a cluster for `stead up` and `stead test`: builds a node image for each of its container
-//! images.
+//! Turns a compose file into a cluster for `stead up` and `stead test`.
 
-use super::{
-    image::{build, missing},
-    preflight,
-};
+mod images;
+
+use super::preflight;
 use crate::{
     cli::App,
     compose_file::ComposeFile,
-    error::{Error, Result, ResultExt},
-};
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    time::Instant,
+    error::{Error, Result},
 };
 use stead_cluster::{
     Record,
-    access::containers::ContainerEngine,
     state::volumes::{self, StoredVolume},
     up::UpRequest,
 };
-use stead_compose::{Probe, Project, PullPolicy, Purpose, Service, Storage};
-use stead_core::{ImageName, KeyError, NodeName, SpecError};
-use stead_image::build::container_node::{self, Kernel, Origin};
+use stead_compose::{Probe, Project, Purpose, SKIP_VARIABLE, Storage};
+use stead_core::{KeyError, NodeName, SpecError, redaction::Redactor};
 use stead_machine::backend;
-use stead_os::chain;
-use stead_spec::{oci::Reference, program::NodeImage};
+use stead_spec::Backend;
 
-/// The image from which nodes that are VMs get their kernel.
-const KERNEL_IMAGE: &str = "base";
 /// How many warnings get their lines. Finding one parses the file again.
 const MAX_LOCATED: usize = 50;
 
@@ -37,11 +25,33 @@ const MAX_LOCATED: usize = 50;
 pub struct Converted {
     pub request: UpRequest,
     pub probes: Vec<Probe>,
+    /// The longest time that a health check allows for a start.
+    pub start_period_us: u64,
 }
 
 impl ComposeFile<'_> {
     pub fn warn(&self, app: &App) {
+        for file in self.project.overrides() {
+            app.output.print_err(format_args!("note: merged {file} into {}", self.name));
+        }
         self.print_warnings(app, &self.project.warnings);
+    }
+
+    /// Returns the project's values, without the secrets among them.
+    pub fn values(&self) -> serde_json::Value {
+        let mut redactor = Redactor::default();
+        self.project.secrets.iter().for_each(|secret| redactor.learn(secret));
+        for service in &self.project.services {
+            let args = service.build.iter().flat_map(|build| &build.args);
+            service
+                .environment
+                .iter()
+                .chain(args)
+                .for_each(|(name, value)| redactor.learn_variable(name, value));
+        }
+        let mut values = serde_json::json!(self.project);
+        redactor.messages(&mut values);
+        values
     }
 
     /// A warning that many keys have is printed once.
@@ -53,9 +63,11 @@ impl ComposeFile<'_> {
                 None => groups.push((warning, 0)),
             }
         }
-        for (index, (KeyError { key, reason }, others)) in groups.into_iter().enumerate() {
-            let text = if index < MAX_LOCATED && !key.is_empty() { self.text } else { "" };
-            let warning = SpecError::for_key(self.name, text, key, reason);
+        for (index, (warning, others)) in groups.into_iter().enumerate() {
+            let warning = match index < MAX_LOCATED {
+                true => self.project.locate(warning.clone()),
+                false => SpecError::for_key(self.name, "", &warning.key, &warning.reason),
+            };
             let more = if others > 0 { format!(" (and {others} more like it)") } else { String::new() };
             app.output.print_err(format_args!("warning: {warning}{more}"));
         }
@@ -94,7 +106,7 @@ impl ComposeFile<'_> {
         Err(Error::bad_input_hint(
             format!("these nodes would be deleted with their disks and anonymous volumes:{list}"),
             format!(
-                "to keep the data, use the earlier COMPOSE_PROFILES and number of replicas. To delete it, run `stead up` \
+                "to keep the data, use the earlier COMPOSE_PROFILES, STEAD_SKIP and number of replicas. To delete it, run `stead up` \
                  with `--erase {}`",
                 erase.iter().map(ToString::to_string).chain(names).collect::<Vec<_>>().join(",")
             ),
@@ -102,20 +114,17 @@ impl ComposeFile<'_> {
     }
 
     pub fn convert(&self, app: &App, purpose: Purpose) -> Result<Converted> {
-        let storage = Storage { purpose, volumes: &volumes::root(&app.context.absolute(&app.host.user_dir)) };
-        let project = self.with_existing_volumes(app, storage)?;
-        let mut by_reference: BTreeMap<&str, NodeImage> = BTreeMap::new();
-        let mut images = BTreeMap::new();
-        for service in self.project.services.iter().filter(|service| service.replicas > 0) {
-            if !by_reference.contains_key(service.image.as_str()) {
-                by_reference.insert(&service.image, self.build_image(app, service)?);
-            }
-            images.insert(service.name.clone(), by_reference[service.image.as_str()].clone());
-        }
-        let spec = project.cluster(&images, storage).map_err(|error| self.error(&error.key, error.reason))?;
+        let volumes = volumes::root(&app.context.absolute(&app.host.user_dir));
+        let storage = Storage { purpose, volumes: &volumes, directory: &self.directory };
+        let mut project = self.with_existing_volumes(app, storage)?;
+        let backend = *project.backend.get_or_insert_with(|| default_backend(app));
+        refuse_other_system(&project)?;
+        let images = self.images(app, backend)?;
+        let spec = project.cluster(&images, storage).map_err(|error| project.locate(error))?;
         Ok(Converted {
             request: UpRequest { spec, base_dir: self.directory.clone() },
-            probes: self.project.probes(&images),
+            probes: project.probes(&images),
+            start_period_us: project.start_period_us(&images),
         })
     }
 
@@ -147,97 +156,30 @@ impl ComposeFile<'_> {
     }
 
     fn error(&self, key: &str, reason: String) -> Error {
-        SpecError::for_key(self.name, self.text, key, reason).into()
-    }
-
-    fn build_image(&self, app: &App, service: &Service) -> Result<NodeImage> {
-        let began = Instant::now();
-        let origin = self.find_image(app, service)?;
-        let source = match &origin {
-            Origin::Path(_) => "this host's files",
-            Origin::Registry { .. } => "its registry",
-            Origin::Engine { .. } => "the container engine's store",
-        };
-        let kernel = kernel(app)?;
-        let store = app.host.store()?;
-        let stead_node = app.host.stead_node();
-        let built = build::with_spinner(app, |progress| {
-            container_node::build_node(&store, &service.image, origin, &stead_node, kernel.as_ref(), progress)
-        });
-        let image =
-            built.context(format!("cannot get image {} of service {}", service.image, service.name))?;
-        let seconds = began.elapsed().as_secs_f64();
-        app.output.print_err(format_args!(
-            "image {} is {}, from {source} ({seconds:.1} s)",
-            service.image, image.name
-        ));
-        Ok(image)
-    }
-
-    /// Looks for a path, and then in Stead's store, Docker, Podman and the registry.
-    fn find_image<'s>(&self, app: &App, service: &'s Service) -> Result<Origin<'s>> {
-        let name = &service.image;
-        let invalid = |reason: String| self.error(&format!("services.{}.image", service.name), reason);
-        // No reference starts like this.
-        if name.starts_with(['.', '/']) {
-            let path = self.directory.join(name).canonicalize();
-            return path.map(Origin::Path).map_err(|error| invalid(format!("cannot read {name}: {error}")));
-        }
-        let has_version = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
-        let name = if has_version { name.clone() } else { format!("{name}:latest") };
-        let reference: Reference = name.parse().map_err(|error| invalid(format!("{error}")))?;
-        if service.pull_policy == PullPolicy::Always {
-            return Ok(Origin::Registry { reference, refresh: true });
-        }
-        match &stored_archives(app, &reference)?[..] {
-            [] => {}
-            [(archive, _)] => return Ok(Origin::Path(archive.clone())),
-            [(_, first), (_, second), ..] => {
-                return Err(invalid(format!(
-                    "the images {first} and {second} are both named {name}; remove one with `stead image rm`"
-                )));
-            }
-        }
-        let mut reasons = Vec::new();
-        for engine in ContainerEngine::ALL {
-            match engine.image_id(&name) {
-                Ok(id) => {
-                    let export =
-                        move |archive: &Path| engine.save(&name, archive).map_err(|error| chain(&error));
-                    return Ok(Origin::Engine { id, export: Box::new(export) });
-                }
-                Err(reason) => reasons.push(reason),
-            }
-        }
-        match service.pull_policy {
-            PullPolicy::Never => Err(invalid(format!("{name} must be built first ({})", reasons.join("; ")))),
-            _ => Ok(Origin::Registry { reference, refresh: false }),
-        }
+        self.project.locate(KeyError::new(key, reason)).into()
     }
 }
 
-/// Returns the different archives to which `stead image build` has given this name, each with the name of its image.
-fn stored_archives(app: &App, reference: &Reference) -> Result<Vec<(PathBuf, ImageName)>> {
-    let mut found = BTreeMap::new();
-    let stores = app.host.stores();
-    let wanted = reference.to_string();
-    for image in stores.readable()? {
-        let is_native = image.manifest.architecture == stead_image::architecture();
-        if let Some(container) = image.manifest.container.filter(|it| is_native && it.names.contains(&wanted))
-        {
-            let archive = stores.of(&image.name)?.blob(&container.archive.digest);
-            found.entry(container.archive.digest.to_string()).or_insert((archive, image.name));
-        }
+/// Services share the host's kernel if they can, as they do with Docker.
+fn default_backend(app: &App) -> Backend {
+    let facts = preflight::facts(app);
+    match backend::unmet_requirements(Backend::Namespace, &facts).is_empty() {
+        true => Backend::Namespace,
+        false => backend::choose(&facts).backend,
     }
-    Ok(found.into_values().collect())
 }
 
-/// Returns `None` if the nodes will share this host's kernel.
-fn kernel(app: &App) -> Result<Option<Kernel>> {
-    if !backend::choose(&preflight::facts(app)).backend.has_kernel() {
-        return Ok(None);
+/// Names everything that Stead cannot reproduce at once, before any image is fetched.
+fn refuse_other_system(project: &Project) -> Result<()> {
+    let (mut names, errors): (Vec<&str>, Vec<KeyError>) = project.refusals().into_iter().unzip();
+    if errors.is_empty() {
+        return Ok(());
     }
-    let image = ImageName::new(KERNEL_IMAGE)?;
-    missing::ensure(app, &image)?;
-    Ok(Some(Kernel { store: app.host.stores().of(&image)?.dir().to_owned(), image }))
+    names.dedup();
+    let lines = errors.into_iter().take(MAX_LOCATED).map(|error| project.locate(error).to_string());
+    let which = if names.len() == 1 { "that service" } else { "those services" };
+    Err(Error::bad_input_hint(
+        Vec::from_iter(lines).join("\n"),
+        format!("to run the project without {which}, add `--set {SKIP_VARIABLE}={}`", names.join(",")),
+    ))
 }

@@ -7,7 +7,7 @@ use crate::{
     error::{Error, Result},
     input,
 };
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use stead_cluster::up::UpRequest;
 use stead_compose::{Purpose, is_compose_file};
 use stead_core::{
@@ -43,8 +43,8 @@ impl TestFile {
             let own_name = file.file_name().filter(|_| app.context.absolute(file).is_file());
             let own_name = own_name
                 .ok_or_else(|| Error::bad_input("a test needs the compose file as a regular file"))?;
-            let compose = ComposeFile::read(&app.context, &name, &text, &mut parameters.fork())?;
-            Scenario::for_compose_file(own_name.into(), Time(compose.project.start_period_us()))
+            ComposeFile::read(&app.context, &name, &text, &mut parameters.fork())?;
+            Scenario::for_compose_file(own_name.into(), Time(0))
         } else {
             Scenario::from_yaml(&name, &parameters.substitute(&name, &text)?)?
         };
@@ -100,25 +100,17 @@ impl TestFile {
         compose.warn(app);
         let mut converted = compose.convert(app, Purpose::Test)?;
         converted.request.spec.publish.clear();
+        if is_compose_file(&self.text) {
+            // An image can have a start period too.
+            scenario.checks =
+                Scenario::for_compose_file(PathBuf::new(), Time(converted.start_period_us)).checks;
+        }
         if scenario.workload.is_empty() {
             if converted.probes.is_empty() {
                 return Err(Error::bad_input_hint(
                     format!("{name} has no health check and no port, so nothing would observe the faults"),
                     "add `healthcheck` or `expose` to a service, or write a scenario with a `workload`",
                 ));
-            }
-            let is_probed = |node: &_| converted.probes.iter().any(|probe| probe.node == *node);
-            let others: Vec<String> = converted
-                .request
-                .spec
-                .node_names()
-                .iter()
-                .filter(|node| !is_probed(node))
-                .map(ToString::to_string)
-                .collect();
-            if !others.is_empty() {
-                let others = others.join(", ");
-                app.output.print_err(format_args!("note: only crashes and restarts are checked on {others}"));
             }
             scenario.workload = converted.probes.into_iter().map(Workload::from).collect();
         }

@@ -33,6 +33,8 @@ int main(int count, char **words) {
         }
         puts(""), fflush(stdout);
     }
+    // Process 1 gets only the signals that it handles.
+    signal(SIGTERM, _exit);
     if (!strcmp(words[1], "idle")) return pause();
     if (!strcmp(words[1], "status")) {
         FILE *from = fopen("/proc/self/status", "r"), *to = fopen("/tmp/status.new", "w");
@@ -93,7 +95,8 @@ services:
     healthcheck: {test: [CMD, /app, check, "$$(STEAD_NODE_ADDRESS)"]}
     depends_on: {prepare: {condition: service_completed_successfully}}
     post_start: [{command: /app write /tmp/hook}]
-    labels: [a]
+    mac_address: 02:00:00:00:00:01
+    restart: always
   prepare: {image: localhost/app, pull_policy: never, command: job}
 volumes: {data: }
 "#;
@@ -133,7 +136,11 @@ fn failed_checks(report: &Value) -> Vec<&str> {
 fn a_compose_file_becomes_a_cluster() {
     let (w, compose, _directory) = project();
     let up = stead(&w, &["up", &compose, "--json"]);
-    assert!(up.code == 0 && up.stderr.contains("compose.yaml:17: services.db_main.labels"), "{}", up.stderr);
+    assert!(
+        up.code == 0 && up.stderr.contains("compose.yaml:17: services.db_main.mac_address"),
+        "{}",
+        up.stderr
+    );
     let cat = |path: &str| w.exec("app", "db-main", &["/app", "cat", path]);
     let mut parts = Parts::new();
     parts.run("a_service_starts_after_its_job", || {
@@ -148,7 +155,10 @@ fn a_compose_file_becomes_a_cluster() {
         assert_eq!(cat("/tmp/facts"), "1000 77 999 db-main");
         assert_eq!([cat("/data/seed"), cat("/tmp/hook")], ["seed", ""]);
         let hosts = w.exec("app", "prepare", &["/app", "cat", "/etc/hosts"]);
-        assert!(hosts.contains(" primary ") && hosts.contains(" db_main "), "{hosts}");
+        assert!(
+            ["primary", "db_main"].iter().all(|name| hosts.split_whitespace().any(|word| word == *name)),
+            "{hosts}"
+        );
     });
     parts.run("only_a_writable_bind_mount_can_be_changed", || {
         assert_eq!([cat("/etc/settings"), cat("/copy")], ["from the host"; 2]);
@@ -238,6 +248,46 @@ fn a_health_check_does_not_pass_for_a_service_that_has_ended() {
         found.stdout,
         found.stderr
     );
+}
+
+#[stead_test(host, programs("gcc"))]
+fn a_test_shares_volumes_and_its_snapshots_have_them() {
+    let (w, compose, directory) = project();
+    let service = "{image: 'localhost/app:1', command: idle, volumes: ['data:/data', './new:/new']}";
+    fs::write(
+        &compose,
+        format!("name: sharing\nservices: {{a: {service}, b: {service}}}\nvolumes: {{data: }}"),
+    )
+    .unwrap();
+    let up = stead(&w, &["up", &compose, "--for-test"]);
+    assert_eq!(up.code, 0, "{}", up.stderr);
+    let has =
+        |node: &str, path: &str| w.stead(&["exec", "sharing", node, "--", "/app", "cat", path]).code == 0;
+    let write = |path: &str| w.exec("sharing", "a", &["/app", "write", path]);
+    write("/data/early");
+    write("/new/early");
+    assert_eq!(["/data/seed", "/data/early", "/new/early"].map(|path| has("b", path)), [true; 3]);
+    w.ok(&["snapshot", "create", "sharing", "sharing"]);
+    write("/data/late");
+    w.ok(&["fault", "sharing", "a", "--power-cut"]);
+    assert!(has("b", "/data/late") && !directory.path().join("new").exists());
+    w.ok(&["down", "sharing", "--volumes"]);
+    w.ok(&["create", "sharing", "--from-snapshot", "sharing"]);
+    assert_eq!(["/data/early", "/data/late"].map(|path| has("b", path)), [true, false]);
+    w.ok(&["down", "sharing", "--volumes"]);
+    w.ok(&["snapshot", "rm", "sharing"]);
+}
+
+#[stead_test(host, programs("gcc"))]
+fn a_service_that_docker_would_leave_down_fails_the_test() {
+    let (w, compose, _directory) = project();
+    fs::write(&compose, COMPOSE.replace("restart: always", "")).unwrap();
+    let text = format!(
+        "cluster: {compose}\nfaults: [{{at: 0s, for: 1s, node: db-main, service: app, kill: true}}]\nchecks: {{recovers_within: 20s}}"
+    );
+    let found = report(stead(&w, &["test", &w.file("test", &text), "--json"]), 1);
+    assert_eq!(failed_checks(&found), ["restart_policy"], "{found:#}");
+    assert!(found["not_checked"].to_string().contains("whether data survives"), "{found:#}");
 }
 
 #[stead_test(engine, programs("mmdebstrap"), long, soak)]

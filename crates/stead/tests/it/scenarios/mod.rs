@@ -1,11 +1,14 @@
 //! Tests of `stead test`, with a store that forgets everything when it restarts, and with the examples.
 
 mod compose;
+mod compose_config;
 mod exits;
+mod likeness;
 mod own_part;
 mod reruns;
 mod search;
 mod secrets;
+mod stacks;
 mod volumes;
 mod zoo;
 

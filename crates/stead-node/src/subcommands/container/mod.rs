@@ -1,0 +1,77 @@
+//! Gives a container's main process its own namespaces and limits, and lets other programs enter those namespaces.
+//!
+//! The process that the node has started stays outside, and stands in for the container: see [`relay`].
+#![allow(unsafe_code)]
+
+mod cgroups;
+mod mounts;
+mod relay;
+
+use rustix::{
+    process::{Pid, Signal, set_parent_process_death_signal, setsid},
+    stdio::dup2_stdin,
+    thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe},
+};
+use std::{
+    fs::{self, File},
+    io,
+    os::{fd::AsFd, unix::net::UnixStream},
+    path::Path,
+};
+use stead_init::container::{self, Launch};
+use stead_netlink::Netlink;
+use stead_spec::node::NetworkUse;
+
+/// Returns only in the process that is to execute the program.
+pub(super) fn start(is_privileged: bool) -> io::Result<()> {
+    let Launch { process, tmpfs } = Launch::read()?;
+    tmpfs.iter().for_each(|directory| mounts::clear(directory));
+    let cgroups = cgroups::Own::find()?;
+    cgroups.limit(&process)?;
+    let lender = choose_network(process.network.as_ref())?;
+    // The parent keeps the other end open.
+    let input = process.stdin_open.then(io::pipe).transpose()?;
+    unshare(UnshareFlags::NEWPID)?;
+    relay::fork(lender)?;
+
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    setsid()?;
+    input.map(|(reader, _)| dup2_stdin(reader)).transpose()?;
+    let on_node = fs::read_link("/proc/self")?.to_str().and_then(|id| Pid::from_raw(id.parse().ok()?));
+    unshare(UnshareFlags::NEWNS | UnshareFlags::NEWCGROUP)?;
+    mounts::set_up(&cgroups, process.read_only, is_privileged)?;
+    container::record_main_process(on_node.ok_or_else(|| io::Error::other("/proc/self is not a process"))?)?;
+    if process.init { relay::fork(None) } else { Ok(()) }
+}
+
+/// Like [`start`], for a further process of the running container.
+pub(super) fn enter() -> io::Result<()> {
+    let pid = container::main_process().ok_or_else(|| io::Error::other("the service is not running"))?;
+    let open = |kind: &str| File::open(format!("/proc/{}/ns/{kind}", pid.as_raw_nonzero()));
+    for namespace in ["net", "cgroup", "pid", "mnt"].map(open) {
+        move_into_link_name_space(namespace?.as_fd(), None)?;
+    }
+    relay::fork(None)
+}
+
+fn unshare(flags: UnshareFlags) -> io::Result<()> {
+    // SAFETY: `unshare` is unsafe only with `UnshareFlags::FILES`.
+    Ok(unsafe { unshare_unsafe(flags) }?)
+}
+
+/// Returns the connection to the node whose network the container borrows.
+fn choose_network(network: Option<&NetworkUse>) -> io::Result<Option<UnixStream>> {
+    match network {
+        Some(NetworkUse::None) => {
+            unshare(UnshareFlags::NEWNET)?;
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(async { Netlink::open()?.up("lo").await }).map_err(io::Error::other)?;
+            Ok(None)
+        }
+        Some(borrowed @ NetworkUse::Borrows(_)) => borrowed
+            .directory()
+            .map(|directory| container::network::borrow(Path::new(&directory)))
+            .transpose(),
+        Some(NetworkUse::Lends(_)) | None => Ok(None),
+    }
+}
