@@ -40,7 +40,7 @@ wait_for() { # NODE: until its daemon answers; its directory is then in state[NO
 }
 ask() { # NODE METHOD PATH [BODY]
     local answer
-    answer=$(curl --silent --show-error --unix-socket "${state[$1]}/unix.socket" --request "$2" \
+    answer=$(curl --max-time 120 --silent --show-error --unix-socket "${state[$1]}/unix.socket" --request "$2" \
         ${4:+--json "$4"} "http://incus$3")
     case $answer in *'"type":"error"'*) printf 'floor: %s %s: %s\n' "$2" "$3" "$answer" >&2; exit 1 ;; esac
     printf '%s' "$answer"
@@ -74,6 +74,7 @@ if [ "$kept" ]; then
     for ((n = count - 1; n >= 0; n--)); do
         read -r child <"/proc/${pids[n]}/task/${pids[n]}/children" || :
         kill -PWR "${child%% *}"
+        while kill -0 "${pids[n]}" 2>/dev/null; do nap; done
         wait "${pids[n]}" || :
         rm -f "$kept/$n/unix.socket"
         start_daemon "$n"

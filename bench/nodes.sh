@@ -118,7 +118,10 @@ start_node() { # TREE NUMBER COMMAND...: its first process is then the child of 
 
 # For sleeping without a fork: nothing is ever written here.
 exec {never}<> <(:)
-nap() { read -r -t 0.002 -u "$never" || :; }
+nap() {
+    ((SECONDS < 300)) || { echo "floor: still waiting in ${FUNCNAME[*]:1} after $SECONDS s" >&2; exit 1; }
+    read -r -t 0.002 -u "$never" || :
+}
 
 print_since() { # EPOCHREALTIME: the seconds since then
     # Both have six decimals: compute in whole microseconds, then print seconds.

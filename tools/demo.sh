@@ -100,6 +100,5 @@ Next
   $stead shell $cluster node1        a shell on a node
   make demo-down                     take it all down
 
-To keep using this build, run it from here, or copy both programs to a directory on root's PATH:
-  install $stead build/stead-node /usr/local/bin/
+This build is not optimised. To keep using Stead, install its package: see docs/guides/install.md.
 END

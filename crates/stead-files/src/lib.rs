@@ -4,6 +4,7 @@
 
 pub mod input;
 pub mod partial;
+pub mod reserve;
 pub mod state;
 
 use rustix::fs::{FlockOperation, flock, ioctl_ficlone, seek};
@@ -39,7 +40,7 @@ pub fn private_dir(dir: &Path) -> io::Result<()> {
 
 /// Writes a file atomically with mode 0600. Readers see either the old or the new content, even if the write fails.
 pub fn write(path: &Path, content: &[u8], durability: Durability) -> io::Result<()> {
-    write_via(parent(path), path, content, 0o600, durability)
+    reserve::using(path, || write_via(parent(path), path, content, 0o600, durability))
 }
 
 /// Like [`write`], but sets `mode` and stages the file in `directory`, which must be on the same filesystem as `path`.

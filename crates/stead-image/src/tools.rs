@@ -3,19 +3,21 @@
 //! On top of [`stead_os::Program`], this adds line-by-line output and cancellation when another step fails.
 
 use crate::error::Result;
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     collections::HashSet,
     io,
     io::Read,
-    os::unix::process::CommandExt,
     process::{Child, ChildStdout, Command, ExitStatus, Stdio},
     sync::Mutex,
     thread,
     time::Duration,
 };
 use stead_core::Digest;
-use stead_os::{Output, Program, command::ignores_ctrl_c};
+use stead_os::{
+    Output, Program,
+    command::{ignores_ctrl_c, signal_on_parent_death},
+};
 
 /// An external program and the Debian package that provides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,15 +203,6 @@ fn interrupt(pid: Pid) {
 /// Interrupts the program if the thread that started it exits first, for example when this process dies.
 fn interrupt_on_parent_death(command: &mut Command) {
     signal_on_parent_death(interrupt_signal(), command);
-}
-
-/// Sets the signal that the program receives when the thread that started it exits.
-#[allow(unsafe_code)]
-fn signal_on_parent_death(signal: Signal, command: &mut Command) {
-    let act = move || set_parent_process_death_signal(Some(signal)).map_err(io::Error::from);
-    // SAFETY: only async-signal-safe calls are allowed between fork and exec. The closure makes one direct system call;
-    // it does not allocate, lock or touch libc state.
-    unsafe { command.pre_exec(act) };
 }
 
 /// Reads stderr to EOF, calling `each` for every line. Returns the end of the output.

@@ -7,7 +7,10 @@ use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     fs::{OFlags, fcntl_getfl, fcntl_setfl},
     io::Errno,
-    process::{Pid, PidfdFlags, Signal, chdir, chroot, kill_process_group, pidfd_open},
+    process::{
+        Pid, PidfdFlags, Signal, chdir, chroot, kill_process_group, pidfd_open,
+        set_parent_process_death_signal,
+    },
 };
 use std::{
     ffi::{CString, OsStr, OsString},
@@ -36,6 +39,17 @@ pub fn share_ctrl_c(command: &mut Command) {
             }
             Ok(())
         });
+    }
+}
+
+/// Sets the signal that the program receives when the thread that started it exits.
+pub fn signal_on_parent_death(signal: Signal, command: &mut Command) {
+    let act = move || set_parent_process_death_signal(Some(signal)).map_err(io::Error::from);
+    // SAFETY: only async-signal-safe calls are allowed between fork and exec. The closure makes one direct system call;
+    // it does not allocate, lock or touch libc state.
+    #[allow(unsafe_code)]
+    unsafe {
+        command.pre_exec(act);
     }
 }
 
@@ -308,6 +322,10 @@ impl Program {
         let mut command = self.command()?;
         // Use a new process group, so that killing the program also kills its children.
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        // Ctrl-C does not reach that group. A quick program ends by itself, and starts faster without the hook.
+        if self.timeout > DEFAULT_TIMEOUT {
+            signal_on_parent_death(Signal::TERM, &mut command);
+        }
         change(&mut command);
         let mut child = command.spawn().map_err(|e| self.io_error("start", e))?;
         let watched = Monitor::new(&child, self.output_bytes)

@@ -143,7 +143,10 @@ async fn up_on_site(
 ) -> Result<UpReport, ClusterError> {
     // Each node needs a file descriptor for its connection.
     stead_os::process_state::raise_open_file_limit();
-    cluster.site.up(cluster, goal, events).await
+    let report = cluster.site.up(cluster, goal, events).await?;
+    // A cluster works without the reserve.
+    let _ = stead_files::reserve::fill(&cluster.layout.dir());
+    Ok(report)
 }
 
 /// Returns the request that sets the number of nodes, or the number of nodes with a given role. If the cluster has roles

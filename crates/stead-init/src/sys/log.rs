@@ -1,4 +1,4 @@
-//! Writes a service's output to a rotating log file, one timestamped line at a time.
+//! Writes a service's output to a rotating log file, with a timestamp on each line.
 
 use std::{
     fs,
@@ -37,27 +37,41 @@ impl Log {
 
     /// Writes one line and adds the newline. Write errors are ignored.
     pub fn line(&self, line: &[u8]) {
+        self.lines(|add| add(line), |_| ());
+    }
+
+    /// Writes the lines that `produce` adds with one timestamp and one call, and then passes each to `observe`.
+    fn lines(&self, produce: impl FnOnce(&mut dyn FnMut(&[u8])), observe: impl Fn(&[u8])) {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut text = stamp(SystemTime::now(), inner.started.elapsed().as_millis()).into_bytes();
-        text.extend_from_slice(line);
-        text.push(b'\n');
-        let _ = inner.write(&text);
+        let stamp = stamp(SystemTime::now(), inner.started.elapsed().as_millis());
+        let (mut text, mut places) = (Vec::new(), Vec::new());
+        produce(&mut |line| {
+            text.extend_from_slice(stamp.as_bytes());
+            places.push(text.len()..text.len() + line.len());
+            text.extend_from_slice(line);
+            text.push(b'\n');
+        });
+        if !text.is_empty() {
+            let _ = inner.write(&text);
+        }
+        drop(inner);
+        places.into_iter().for_each(|place| observe(&text[place]));
     }
 
     /// Copies a pipe into the log until all writers have closed it. `observe` sees each line afterwards.
     pub async fn copy_from(self, pipe: OwnedFd, observe: impl Fn(&[u8])) {
-        let copy = |line: &[u8]| {
-            self.line(line);
-            observe(line);
-        };
         let Ok(mut pipe) = tokio::net::unix::pipe::Receiver::from_owned_fd(pipe) else { return };
         let mut lines = Lines::default();
         // Keep the buffer small, because every service has one.
         let mut buffer = [0u8; 4096];
         while let Ok(n @ 1..) = pipe.read(&mut buffer).await {
-            lines.push(&buffer[..n], copy);
+            self.lines(|add| lines.push(&buffer[..n], add), &observe);
+            if n == buffer.len() {
+                // The agent shares this thread, and must answer during a flood.
+                tokio::task::yield_now().await;
+            }
         }
-        lines.finish(copy);
+        self.lines(|add| lines.finish(add), &observe);
     }
 }
 

@@ -7,7 +7,10 @@ use super::{
     forward_udp, local_user,
 };
 use crate::{cluster::PublishTarget, netns};
-use rustix::net::sockopt;
+use rustix::{
+    net::sockopt,
+    process::{Resource, getrlimit},
+};
 use std::{
     io,
     net::{SocketAddr, TcpStream as StdStream},
@@ -47,7 +50,9 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// The number of unanswered keepalive probes, one second apart, after which a connection is closed.
 const KEEPALIVE_PROBES: u32 = 3;
 /// The connection limit across all published ports. Each connection uses two of the supervisor's descriptors.
-const MAX_CONNECTIONS: usize = 400;
+const MAX_CONNECTIONS: u64 = 10_000;
+/// The descriptors that connections must leave to the supervisor.
+const OWN_DESCRIPTORS: u64 = 512;
 
 /// The answer to another user's client. The only target with an identity is the cluster's registry.
 const FORBIDDEN: &str = "HTTP/1.1 403 Forbidden\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n\
@@ -257,7 +262,9 @@ impl Connector {
             }
         })?;
         is_ready.recv().map_err(|_| io::Error::other("the port forwarding thread exited unexpectedly"))??;
-        Ok(Self { accepted, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), netns })
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let limit = MAX_CONNECTIONS.min(descriptors.saturating_sub(OWN_DESCRIPTORS) / 2);
+        Ok(Self { accepted, permits: Arc::new(Semaphore::new(limit as usize)), netns })
     }
 }
 
@@ -369,14 +376,13 @@ async fn accept(listener: TcpListener, targets: watch::Receiver<Arc<Targets>>, c
             if targets.identity.is_some() && !is_own_user(&client).await {
                 return drop(tokio::spawn(tokio::time::timeout(FAILOVER_TIMEOUT, refuse(client))));
             }
-            let (Ok(client), Ok(permit)) = (client.into_std(), connector.permits.acquire_owned().await)
-            else {
-                return;
+            let Ok(permit) = connector.permits.try_acquire_owned() else {
+                return drop(client.set_zero_linger());
             };
+            let Ok(client) = client.into_std() else { return };
             let _ = connector.accepted.send(Accepted { client, targets, _permit: permit });
         }
     };
-    // While one client waits for a permit, the others stay in the kernel's backlog.
     accept_loop(&listener, 1, hand_over).await;
 }
 

@@ -38,6 +38,8 @@ const MAX_MANIFESTS_JSON: usize = 8 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent commands. Each uses a process and up to about 200 KiB of buffers.
 const MAX_EXECS: usize = 32;
+/// Maximum number of clients that follow a log. They must leave connections for other requests.
+const MAX_FOLLOWERS: usize = 32;
 /// Maximum number of concurrent file transfers. Each uses a thread.
 const MAX_TRANSFERS: usize = 4;
 /// Maximum grace period for stopping services. Anything longer than a day is assumed to be a mistake.
@@ -52,6 +54,7 @@ pub struct Api {
     addresses: Addresses,
     faults: Faults,
     execs: Arc<Semaphore>,
+    followers: Arc<Semaphore>,
     transfers: Arc<Semaphore>,
 }
 
@@ -63,6 +66,7 @@ impl Api {
             engine,
             addresses: Addresses::default(),
             execs: Arc::new(Semaphore::new(MAX_EXECS)),
+            followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)),
             transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
         }
     }
@@ -267,11 +271,21 @@ impl Api {
             return Err(ApiError::new(StatusCode::NOT_FOUND, format!("service {service:?} not found"))
                 .hint(format!("available logs: {}", names.join(", "))));
         }
+        let permit =
+            follow.then(|| Arc::clone(&self.followers).try_acquire_owned()).transpose().map_err(|_| {
+                ApiError::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("{MAX_FOLLOWERS} clients already follow logs"),
+                )
+            })?;
         let (dir, service) = (self.handle.log_dir().to_owned(), service.to_owned());
         let reader = blocking(move || logs::Reader::open(&dir, &service, tail)).await.map_err(|e| {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the log: {e}"))
         })?;
-        Ok(response::stream("text/plain; charset=utf-8", logs::stream(reader, follow)))
+        let chunks = futures_util::StreamExt::inspect(logs::stream(reader, follow), move |_| {
+            let _held = &permit;
+        });
+        Ok(response::stream("text/plain; charset=utf-8", chunks))
     }
 
     /// Returns the log names: one for each service, plus the names of logs left by an earlier boot.

@@ -45,7 +45,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// Maximum number of authenticated connections. Each uses up to about 50 KiB for short requests.
+/// Maximum number of connections that are served. Each uses up to about 50 KiB for short requests. Further clients wait.
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum number of unauthenticated connections. Any peer can keep such a connection open for up to
 /// [`HANDSHAKE_TIMEOUT`].
@@ -152,7 +152,7 @@ impl Server {
         };
         let Some(mut stream) = permit.run(handshake).await.flatten() else { return };
         stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER));
-        let Ok(_connected) = connections.try_acquire_owned() else { return };
+        let Ok(_connected) = connections.acquire_owned().await else { return };
         // Kept until the connection closes, which shows that the client has received the response.
         let halt_delay = OnceLock::new();
         serve_connection(stream, LIMITS, |request| async {

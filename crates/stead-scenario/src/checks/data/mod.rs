@@ -185,7 +185,8 @@ impl<'a> Key<'a> {
 
     /// Returns the longest survival that each read or successful `cas` shows.
     fn survivals(&self) -> Vec<Survival> {
-        let sources = self.sources();
+        let sources: HashMap<&Value, _> =
+            self.sources().into_iter().map(|(value, changes)| (value, settled(&changes))).collect();
         let mut survivals = Vec::new();
         for read in self.observations() {
             let values = match (self.shape, read.observed()) {
@@ -213,10 +214,19 @@ impl<'a> Key<'a> {
     }
 }
 
-/// Returns when all the `changes` that can explain a read had been acknowledged. They are sorted by their start.
-fn stored_us(changes: &[&Operation], read: &Operation) -> Option<u64> {
-    let started = changes.iter().take_while(|change| Some(change.start_us) <= read.end_us);
-    started.map(|change| change.acknowledged_us().unwrap_or(u64::MAX)).max()
+/// Returns for each of `changes` its start, and when it and all earlier ones had been acknowledged. They are sorted by their start.
+fn settled(changes: &[&Operation]) -> Vec<(u64, u64)> {
+    let step = |latest_us: &mut u64, change: &&Operation| {
+        *latest_us = change.acknowledged_us().unwrap_or(u64::MAX).max(*latest_us);
+        Some((change.start_us, *latest_us))
+    };
+    changes.iter().scan(0, step).collect()
+}
+
+/// Returns when all the changes that can explain a read had been acknowledged.
+fn stored_us(settled: &[(u64, u64)], read: &Operation) -> Option<u64> {
+    let started = settled.partition_point(|(start_us, _)| Some(*start_us) <= read.end_us);
+    Some(settled[..started].last()?.1)
 }
 
 /// Unlike [`Operation::written`], this includes operations that have failed.
