@@ -114,6 +114,8 @@ pub struct Definition {
 /// An entry of the top-level `networks`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Network {
+    /// The name that Docker gives it, if that is not `PROJECT_KEY`. It is the domain of its services.
+    pub name: Option<String>,
     pub subnet: Option<Ipv4Net>,
     pub gateway: Option<Ipv4Addr>,
     /// The part of the subnet for the services without a fixed address.

@@ -18,7 +18,8 @@ impl Surroundings for Host {
         self.0.iter().find(|(own, _)| *own == name).map(|(_, value)| (*value).to_owned())
     }
     fn read(&self, path: &Path) -> io::Result<String> {
-        self.variable(&path.to_string_lossy()).ok_or(io::ErrorKind::NotFound.into())
+        let found = self.0.iter().find(|(own, _)| Path::new(".").join(own) == Path::new(".").join(path));
+        found.map(|(_, text)| (*text).to_owned()).ok_or(io::ErrorKind::NotFound.into())
     }
     fn kind(&self, path: &Path) -> PathKind {
         if self.read(path).is_ok() { PathKind::FileOrDirectory } else { PathKind::Missing }

@@ -58,7 +58,8 @@ pub fn is_secret_variable(name: &str) -> bool {
     let is_about_secret = name.contains("password") || name.contains("secret");
     is_secret_name(&name)
         || (is_about_secret && !["file", "path", "dir", "name"].contains(&last))
-        || (!start.is_empty() && ["pass", "pwd", "pw", "salt"].contains(&last))
+        || (!start.is_empty() && ["pass", "pwd", "pw", "salt", "cookie"].contains(&last))
+        || name.split(['_', '-', '.']).any(|word| word == "pepper")
 }
 
 /// Returns whether a parameter's value is a secret by its name, or contains one by its form, as a URL with a password does.

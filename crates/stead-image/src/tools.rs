@@ -6,7 +6,6 @@ use crate::error::Result;
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     collections::HashSet,
-    io,
     io::Read,
     process::{Child, ChildStdout, Command, ExitStatus, Stdio},
     sync::Mutex,

@@ -12,7 +12,7 @@ use crate::{
     plan::{Deletion, DeletionKind, Power, state_disk},
     state::{claim, identities},
 };
-use std::fs;
+use std::{collections::BTreeSet, fs};
 use stead_core::{ClusterName, NodeName};
 use stead_files::{Lock, state};
 use stead_machine::supervise;
@@ -72,7 +72,39 @@ pub fn check_mode(cluster: &Cluster, mode: DownMode) -> Result<(), ClusterError>
 /// Ends the faults that would keep nodes from stopping, and shuts all nodes down cleanly. The network stays.
 pub async fn shut_down(cluster: &LockedCluster, events: &Events) -> Result<(), ClusterError> {
     life_cycle::end_for_shutdown(&cluster.layout, true, events).await;
-    power::reach(cluster, cluster.layout.existing_nodes()?.into_iter().collect(), Power::Off, events).await
+    stop_in_order(cluster, &cluster.layout.existing_nodes()?, events).await
+}
+
+/// Stops each container before those that it depends on, and all other nodes at once.
+async fn stop_in_order(
+    cluster: &LockedCluster,
+    nodes: &[NodeName],
+    events: &Events,
+) -> Result<(), ClusterError> {
+    let mut left = BTreeSet::from_iter(nodes.iter().cloned());
+    if let Ok(Record { spec, .. }) = cluster.record() {
+        let mut running = spec.resolve();
+        loop {
+            let containers = running.iter().filter_map(|node| spec.roles.get(&node.role)?.container.as_ref());
+            let needed = BTreeSet::from_iter(
+                containers.flat_map(|container| &container.depends_on).map(String::as_str),
+            );
+            let (later, now): (Vec<_>, Vec<_>) =
+                running.into_iter().partition(|node| needed.contains(node.role.as_str()));
+            if later.is_empty() || now.is_empty() {
+                break;
+            }
+            power::reach(
+                cluster,
+                now.iter().filter_map(|node| left.take(&node.name)).collect(),
+                Power::Off,
+                events,
+            )
+            .await?;
+            running = later;
+        }
+    }
+    power::reach(cluster, left, Power::Off, events).await
 }
 
 /// Returns the plan that shuts down all nodes.
@@ -126,7 +158,7 @@ pub async fn tear_down(
         errors.extend(machines::kill_all(layout, &nodes).await?);
     } else {
         // A node that has not stopped still needs the network.
-        power::reach(handle, nodes.iter().cloned().collect(), Power::Off, events).await?;
+        stop_in_order(handle, &nodes, events).await?;
     }
     // Hold the machines' locks until their directories are deleted.
     let mut guards = Vec::new();

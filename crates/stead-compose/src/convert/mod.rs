@@ -210,6 +210,11 @@ impl Project {
             dns: (!service.serves_dns(image)).then(|| service.dns.clone()),
             health: service.health_timing(image, is_awaited),
             max_restarts: service.restart.max_restarts.filter(|_| !self.is_job(service)),
+            depends_on: service
+                .depends_on
+                .keys()
+                .filter_map(|name| Some(self.service(name)?.role.to_string()))
+                .collect(),
         }
     }
 

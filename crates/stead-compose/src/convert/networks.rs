@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
 };
-use stead_core::{KeyError, NodeName};
+use stead_core::{KeyError, NodeName, text::is_host_name};
 
 /// The networks without a `subnet` get the first free parts of this range.
 const POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 88, 0, 0), 13);
@@ -144,9 +144,18 @@ impl<'a> Networks<'a> {
 
     /// Returns the names that a service has on only some of its networks.
     pub fn aliases(&self, service: &'a Service) -> BTreeMap<&str, Vec<String>> {
-        let named =
-            self.attachments(service).into_iter().filter(|(_, attachment)| !attachment.aliases.is_empty());
-        named.map(|(key, attachment)| (self.segments[key].name.as_str(), attachment.aliases)).collect()
+        let of_network = |(key, Attachment { mut aliases, .. }): (&str, Attachment)| {
+            let segment = &self.segments[key];
+            let domain =
+                segment.settings.name.clone().unwrap_or_else(|| format!("{}_{key}", self.project.full_name));
+            let names = [&service.name].into_iter().chain(&service.container_name).chain(&aliases);
+            let qualified = Vec::from_iter(
+                names.map(|name| format!("{name}.{domain}")).filter(|name| is_host_name(name)),
+            );
+            aliases.extend(qualified);
+            (segment.name.as_str(), aliases)
+        };
+        self.attachments(service).into_iter().map(of_network).collect()
     }
 
     /// Returns the names of `links` and `extra_hosts`. A service that borrows a network has those of its lender.
@@ -179,7 +188,7 @@ impl Segment {
     fn add(&mut self, node: NodeName, fixed: Option<Ipv4Addr>) -> Result<(), String> {
         let mut taken = BTreeSet::from_iter(self.addresses.values().copied());
         taken.extend([self.gateway, self.subnet.network(), self.subnet.broadcast()]);
-        let range = self.settings.ip_range.filter(|range| self.subnet.contains(range)).unwrap_or(self.subnet);
+        let range = self.settings.ip_range.unwrap_or(self.subnet);
         let address = match fixed {
             Some(address) if taken.contains(&address) => return Err(format!("{address} is already in use")),
             Some(address) => Some(address),

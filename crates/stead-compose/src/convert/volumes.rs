@@ -169,7 +169,9 @@ impl<'a> Volumes<'a> {
                     .and_then(|path| Some(path.strip_prefix(top).ok()?.to_owned()));
                 volume.subpath = part.map(|part| part.display().to_string()).filter(|part| !part.is_empty());
             }
-            volume.no_copy |= matches!(mount.source, MountSource::Missing(_));
+            // Under `up`, the directory exists the next time, which must not change the node.
+            volume.no_copy |=
+                self.storage.purpose == Purpose::Test && matches!(mount.source, MountSource::Missing(_));
             if let Some((source, sharing)) = on_host {
                 let is_secret = matches!(mount.source, MountSource::Secret(_));
                 let target = format!("{}/{index}", if is_secret { SECRET_FILES } else { HOST_FILES });

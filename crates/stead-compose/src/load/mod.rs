@@ -243,6 +243,13 @@ impl Loader<'_> {
         let tag = match tag.as_deref() {
             Some("!reset") => Some(Tag::Reset),
             Some("!override") => Some(Tag::Override),
+            Some(other) if other.starts_with('!') && !other.starts_with("!!") => {
+                return Err(self.error_at(
+                    source,
+                    &key,
+                    format!("the tag {other} is not !reset or !override"),
+                ));
+            }
             _ => None,
         };
         Ok(Node { value, tag, source, key })
@@ -291,22 +298,26 @@ impl Loader<'_> {
             parsed.push(self.open(Path::new(file), directory.clone(), (entry.source, &entry.key))?);
         }
         let mut project = self.project(parsed, depth + 1)?;
-        self.inherit_variables(&mut project);
+        self.inherit_variables(&mut project)?;
         (self.environment.defaults, self.bases) = outer;
         project.remove("name");
         Ok(project)
     }
 
     /// Gives each name in `environment` that has no value that of the current variable.
-    fn inherit_variables(&self, project: &mut Node) {
-        let Some(Node { value: Value::Map(services), .. }) = project.get_mut("services") else { return };
+    fn inherit_variables(&mut self, project: &mut Node) -> Result<()> {
+        let Some(Node { value: Value::Map(services), .. }) = project.get_mut("services") else {
+            return Ok(());
+        };
         for environment in services.iter_mut().filter_map(|(_, service)| service.get_mut("environment")) {
             expand(environment, &["services", "", "environment"]);
             let Value::Map(variables) = &mut environment.value else { continue };
             for (name, node) in variables.iter_mut().filter(|(_, node)| node.value == Value::Null) {
                 node.value = self.environment.get(name).map_or(Value::Null, Value::Text);
+                self.account(node.bytes(), node.source, &node.key)?;
             }
         }
+        Ok(())
     }
 
     /// `earlier` has the files that were included or merged before this one.
@@ -334,14 +345,15 @@ impl Loader<'_> {
         }
         let name = extends.get("service").unwrap_or(&extends).text();
         let name = name.ok_or_else(|| self.error(&extends, "the key `service` is missing"))?;
-        let file = extends
-            .get("file")
-            .and_then(Node::text)
-            .map(|path| self.base_file(&extends, path))
-            .transpose()?;
+        let path =
+            extends.get("file").map(|file| file.text().ok_or_else(|| self.error(file, "expected a path")));
+        let file = path.transpose()?.map(|path| self.base_file(&extends, path)).transpose()?;
         let files = file.as_deref().map_or_else(|| files.to_vec(), |file| vec![file]);
         let base = files.iter().find_map(|file| file.get("services")?.get(name));
         let base = base.ok_or_else(|| self.error(&extends, format!("the file has no service {name}")))?;
+        if !matches!(base.value, Value::Map(_) | Value::Null) {
+            return Err(self.error(base, "expected a mapping"));
+        }
         let mut merged = self.extended(base, &files, depth + 1)?;
         apply_tags(&mut merged);
         let tag = own.tag.take();

@@ -43,10 +43,18 @@ pub(super) fn read(service: &Entry<'_>, top: &Entry<'_>) -> Result<Vec<Mount>> {
     let shm_size = service.read("shm_size", size)?.filter(|size| size.0 > 0).unwrap_or(DEFAULT_SHM_SIZE);
     let mut found =
         vec![(service.clone(), Mount::new(SHARED_MEMORY, tmpfs([format!("size={}", shm_size.0)])))];
+    // In an override file, anything else would replace the earlier mounts.
+    if let Some(other) = service.get("volumes").filter(|volumes| !volumes.is_list()) {
+        return Err(other.error("expected a list"));
+    }
+    let declared = top.read("volumes", Entry::fields)?.unwrap_or_default();
     for entry in service.items("volumes")? {
         let mut mount = if entry.is_mapping() { long_form(&entry)? } else { short_form(&entry)? };
         if let MountSource::Volume(Some(key)) = &mount.source {
             volumes::check_name(&entry, key)?;
+            if declared.iter().all(|(name, _)| name != key) {
+                entry.warn(format!("the top-level `volumes` lacks {key}, which Docker refuses"));
+            }
             if let Some(directory) = volumes::bound_directory(top, key)? {
                 let part = mount.subpath.take().map(|part| format!("/{part}"));
                 mount.source = MountSource::Host(directory + &part.unwrap_or_default());
@@ -105,6 +113,10 @@ fn short_tmpfs(entry: &Entry<'_>) -> Result<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((&text, ""));
     let mut kept = Vec::new();
     for option in options.split(',').filter(|option| !["", "rw", "ro", "defaults"].contains(option)) {
+        if option.strip_prefix("size=").is_some_and(|size| values::size(size.trim_end_matches('%')).is_none())
+        {
+            return Err(entry.error(format!("{option:?} is not a size such as size=64m")));
+        }
         match TMPFS_OPTIONS.contains(&option.split('=').next().unwrap_or_default()) {
             true => kept.push(option.to_owned()),
             false => entry.warn(format!("the option {option:?} has no effect")),
@@ -121,6 +133,9 @@ fn short_form(entry: &Entry<'_>) -> Result<Mount> {
     let text = entry.text()?;
     let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
         [target] => (None, target, ""),
+        [_, "ro" | "rw"] => {
+            return Err(entry.error(format!("{text:?} has options, so it needs a source and a target")));
+        }
         [source, target] if !source.is_empty() => (Some(source), target, ""),
         [source, target, options] if !source.is_empty() => (Some(source), target, options),
         _ => return Err(entry.error(format!("{text:?} is not [SOURCE:]TARGET[:OPTIONS]"))),
@@ -270,7 +285,9 @@ fn resolve(entry: &Entry<'_>, mut mount: Mount) -> Result<Option<Mount>> {
     {
         *source = with_home(entry, source);
         let (path, target) = (Path::new(source), Path::new(&mount.target));
-        let is_of_host = path == Path::new("/") || HOST_DIRECTORIES.iter().any(|top| path.starts_with(top));
+        let is_of_host = path == Path::new("/")
+            || path.ends_with("docker.sock")
+            || HOST_DIRECTORIES.iter().any(|top| path.starts_with(top));
         match if is_of_host { PathKind::Special } else { entry.reader.environment.host.kind(path) } {
             PathKind::FileOrDirectory => {}
             PathKind::Special if path == target && OWN_DEVICES.iter().any(|own| path == Path::new(own)) => {

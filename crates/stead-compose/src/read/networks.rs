@@ -25,10 +25,25 @@ pub(super) fn read(top: &Entry<'_>, services: &[Service]) -> Result<BTreeMap<Str
                 for (key, attachment) in attachments {
                     if !networks.contains_key(key) {
                         let entry = section.as_ref().and_then(|section| section.get(key));
-                        networks.insert(
-                            key.clone(),
-                            entry.as_ref().map(definition).transpose()?.unwrap_or_default(),
-                        );
+                        let declared =
+                            section.iter().flat_map(Entry::fields).flatten().any(|(name, _)| name == key);
+                        if !declared && key != "default" {
+                            return invalid("networks", format!("the top-level `networks` lacks {key}"));
+                        }
+                        let network = entry.as_ref().map(definition).transpose()?.unwrap_or_default();
+                        let overlaps = |other: &Network| {
+                            network
+                                .subnet
+                                .zip(other.subnet)
+                                .is_some_and(|(a, b)| a.contains(&b) || b.contains(&a))
+                        };
+                        if let Some((other, _)) = networks.iter().find(|(_, other)| overlaps(other)) {
+                            return Err(KeyError::new(
+                                format!("networks.{key}.ipam"),
+                                format!("the subnet overlaps that of {other}"),
+                            ));
+                        }
+                        networks.insert(key.clone(), network);
                     }
                     let is_inside =
                         |address: &_| networks[key].subnet.is_some_and(|subnet| subnet.contains(address));
@@ -58,7 +73,11 @@ pub(super) fn read(top: &Entry<'_>, services: &[Service]) -> Result<BTreeMap<Str
 }
 
 fn definition(entry: &Entry<'_>) -> Result<Network> {
-    let mut network = Network { is_internal: entry.is_set("internal")?, ..Network::default() };
+    let mut network = Network {
+        name: entry.read("name", Entry::text)?,
+        is_internal: entry.is_set("internal")?,
+        ..Network::default()
+    };
     let prefix = |entry: &Entry<'_>| {
         entry.convert("a prefix such as 10.5.0.0/24", |text| text.parse::<Ipv4Net>().ok())
     };
@@ -66,7 +85,10 @@ fn definition(entry: &Entry<'_>) -> Result<Network> {
         let is_ipv6 = pool.read("subnet", Entry::text)?.is_some_and(|subnet| subnet.contains(':'));
         if !is_ipv6 && network.subnet.is_none() {
             network.subnet = pool.read("subnet", prefix)?.as_ref().map(Ipv4Net::trunc);
-            network.ip_range = pool.read("ip_range", prefix)?;
+            network.ip_range = pool.read("ip_range", |range| {
+                let is_inside = |range: &Ipv4Net| network.subnet.is_some_and(|subnet| subnet.contains(range));
+                range.convert("a prefix in the subnet", |text| text.parse().ok().filter(is_inside))
+            })?;
             network.gateway = pool.read("gateway", |gateway| {
                 let is_inside = |address: &_| network.subnet.is_some_and(|subnet| subnet.contains(address));
                 gateway.convert("an address in the subnet", |text| text.parse().ok().filter(is_inside))
@@ -83,13 +105,16 @@ fn definition(entry: &Entry<'_>) -> Result<Network> {
     {
         ipv6.warn("the services get only IPv4 addresses");
     }
+    if entry.read("enable_ipv4", Entry::flag)? == Some(false) {
+        entry.require("enable_ipv4")?.warn("the services get only IPv4 addresses");
+    }
     if let Some(driver) = entry.get("driver")
         && !["bridge", "overlay"].contains(&driver.text()?.as_str())
     {
         driver.warn("the network is a private bridge instead");
     }
-    // A network has no name outside the cluster.
-    entry.ignore(&["name", "external", "attachable", "labels"]);
+    // A network does not exist outside the cluster.
+    entry.ignore(&["external", "attachable", "labels"]);
     entry.warn_of_other_keys();
     Ok(network)
 }

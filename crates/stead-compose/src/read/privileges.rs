@@ -22,7 +22,7 @@ pub(super) fn read(service: &Entry<'_>) -> Result<Privileges> {
                 privileges.has_seccomp_filter = value == "builtin"
             }
             // A service has neither a profile nor a label.
-            ("apparmor", "unconfined") | ("label", "disable") => {}
+            ("apparmor", "unconfined") | ("label", _) => {}
             _ => option.refuse(&format!("the security option {text:?}")),
         }
     }

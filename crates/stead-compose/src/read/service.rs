@@ -6,7 +6,11 @@ use super::{
     host_access, mounts, networks, ports, privileges, resources,
 };
 use crate::{Attachment, Condition, Hook, Networking, Service, load::dotenv};
-use std::{collections::BTreeMap, io, path::Path};
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+};
 use stead_core::{Architecture, NodeName, sysctl::is_sysctl, text::is_host_name};
 use stead_spec::{
     program::{HealthCheck, Limit, RESOURCES},
@@ -124,8 +128,17 @@ fn refuse_other_platform(entry: &Entry<'_>) -> Result<()> {
 
 fn environment(entry: &Entry<'_>) -> Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
+    // A file that is listed again keeps its first place, and gets the later options.
+    let mut files: Vec<(String, Entry<'_>)> = Vec::new();
     for file in entry.items("env_file")? {
         let path = if file.is_mapping() { file.require("path")?.path()? } else { file.path()? };
+        let plain = |path: &str| PathBuf::from_iter(Path::new(".").join(path).components());
+        match files.iter().position(|(known, _)| plain(known) == plain(&path)) {
+            Some(first) => files[first].1 = file,
+            None => files.push((path, file)),
+        }
+    }
+    for (path, file) in files {
         let is_raw = file
             .read("format", |format| format.convert("raw", |text| (text == "raw").then_some(())))?
             .is_some();

@@ -340,15 +340,21 @@ async fn copy(
     let shares = |other: &&Instance| storage.volumes_of(other).iter().any(|disk| sources.contains(disk));
     let mut writers = Vec::from_iter(all.iter().filter(|i| id_of(i) != *id).filter(shares));
     writers.extend(point::needs_pause(&unit).then_some(instance));
-    let manifest = Manifest::of(client, &storage, &unit, Timestamp::now()).await?;
-    let boot = context.volumes().host(&instance.location).await?.boot().await?;
+    let mut manifest = Manifest::of(client, &storage, &unit, Timestamp::now()).await?;
+    let host = context.volumes().host(&instance.location).await?;
+    for (disk, volume) in sources[1..].iter().zip(&mut manifest.volumes) {
+        if UNIT_DRIVERS.contains(&disk.driver.as_str()) {
+            volume.mode = host.top_mode((disk, &dataset(client, disk).await?)).await?;
+        }
+    }
+    let boot = host.boot().await?;
     Ok((manifest, boot, point::paused(client, &writers, &requests).await?))
 }
 
-/// Makes sure that the exports of the copy `disks` can be restored, and records what they do not restore.
+/// Makes sure that the exports of the copy `disks` can be restored.
 async fn prepare_export(
     context: Context<'_>,
-    manifest: &mut Manifest,
+    manifest: &Manifest,
     disks: &[Disk],
 ) -> Result<(), BackupError> {
     let host = context.volumes().host(&manifest.member).await?;
@@ -357,12 +363,11 @@ async fn prepare_export(
             "it has hard links in several btrfs subvolumes, which the engine's export would mix up; a replica keeps them".into(),
         ));
     }
-    for (disk, volume) in disks[1..].iter().zip(&mut manifest.volumes) {
+    for (disk, volume) in disks[1..].iter().zip(&manifest.volumes) {
         if !UNIT_DRIVERS.contains(&disk.driver.as_str()) {
             continue;
         }
         let dataset = dataset(context.client, disk).await?;
-        volume.mode = host.top_mode((disk, &dataset)).await?;
         // An import applies the quota first, and then fills the holes of sparse files.
         if let Some(quota) = volume.config.get("size").and_then(|size| units::bytes(size))
             && context.client.custom_volume(disk).await?.is_some_and(|copy| copy.content_type == "filesystem")
@@ -385,7 +390,7 @@ async fn store(
     disks: &[Disk],
     boot: &Boot,
 ) -> Result<String, BackupError> {
-    Box::pin(prepare_export(context, &mut manifest, disks)).await?;
+    Box::pin(prepare_export(context, &manifest, disks)).await?;
     let mut upload =
         context.repository.upload(&context.source().await?, &file_of(&manifest.instance), manifest.taken)?;
     // An export that is still being written would keep its disk from being deleted.

@@ -2,6 +2,7 @@
 
 pub mod dns;
 pub mod network;
+mod tree;
 mod volumes;
 
 pub use volumes::make_read_only;
@@ -14,7 +15,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 use std::{
     fs, io,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
 };
 use stead_os::{PathContext, PathError};
@@ -88,6 +89,8 @@ fn keep_tmp_on_disk(image: &Path) -> io::Result<()> {
 fn prepare_launch(launch: &Launch) -> io::Result<()> {
     let booted = Path::new(VOLUMES_PATH).join("booted");
     if !booted.exists() {
+        // The image may have its own.
+        let _ = symlink("/proc/mounts", "/etc/mtab");
         for mark in [Path::new(DOCKER_MARK), Path::new(IS_NEW_FILE), &booted] {
             fs::write(mark, "")?;
         }

@@ -16,7 +16,7 @@ use std::{
     thread,
     time::Duration,
 };
-use tokio::net::UnixListener;
+use tokio::{io::AsyncReadExt, net::UnixListener};
 
 const SOCKET: &str = "socket";
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,13 +28,13 @@ pub async fn lend(directory: &Path) -> io::Result<!> {
     let listener = UnixListener::bind(path)?;
     let namespace = File::open("/proc/self/ns/net")?;
     loop {
-        let (client, _) = listener.accept().await?;
+        let (mut client, _) = listener.accept().await?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let descriptors = [namespace.as_fd()];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
         if sendmsg(&client, &[IoSlice::new(b"n")], &mut control, SendFlags::NOSIGNAL).is_ok() {
-            tokio::spawn(async move { client.readable().await });
+            tokio::spawn(async move { client.read_u8().await });
         }
     }
 }

@@ -2,10 +2,14 @@
 //!
 //! This runs in the new root, where a link in the image cannot lead to the host's files.
 
-use super::STATE;
+use super::{
+    STATE,
+    tree::{copy_owner_and_mode, copy_tree},
+};
 use crate::{boot::VOLUMES_PATH, sys::files::sync_filesystem};
 use rustix::{
     fs::{CWD, statvfs},
+    io::Errno,
     mount::{
         MountFlags, MoveMountFlags, OpenTreeFlags, mount, mount_bind_recursive, mount_remount, move_mount,
         open_tree,
@@ -15,13 +19,14 @@ use std::{
     ffi::CString,
     fs::{self, File},
     io,
-    os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink},
-    path::{Path, PathBuf},
+    os::unix::fs::{MetadataExt, PermissionsExt, lchown},
+    path::{Component, Path, PathBuf},
 };
 use stead_spec::node::{InlineFile, Sharing, Volume};
 
 /// The node's own files, which must stay visible below a volume on /run.
 const NODE_FILES: &str = "/run/stead";
+const MAX_LINKS: u32 = 16;
 /// The options of a tmpfs that are flags of the mount, each with its opposite.
 const TMPFS_FLAGS: [(&str, &str, MountFlags); 3] = [
     ("noexec", "exec", MountFlags::NOEXEC),
@@ -31,15 +36,15 @@ const TMPFS_FLAGS: [(&str, &str, MountFlags); 3] = [
 
 /// `image` is the root filesystem without any mounts.
 pub(super) fn mount_volume(volume: &Volume, image: &Path) -> io::Result<()> {
-    let target = Path::new(&volume.target);
-    let covers_node_files = target.canonicalize().is_ok_and(|real| real == Path::new("/run"));
+    let target = &resolve(Path::new(&volume.target), MAX_LINKS)?;
+    let covers_node_files = target == Path::new("/run");
     let copy =
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
     let node_files = covers_node_files.then(|| open_tree(CWD, NODE_FILES, copy)).transpose()?;
     if volume.tmpfs {
         mount_tmpfs(target, &volume.options)?;
     } else {
-        let source = prepare(volume, image)?;
+        let source = prepare(volume, target, image)?;
         create_mount_point(target, source.is_dir())?;
         mount_bind_recursive(&source, target)?;
     }
@@ -48,6 +53,25 @@ pub(super) fn mount_volume(volume: &Volume, image: &Path) -> io::Result<()> {
         move_mount(tree, c"", CWD, NODE_FILES, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
     }
     if volume.read_only { make_read_only(target) } else { Ok(()) }
+}
+
+/// Like [`Path::canonicalize`], for a path or a link to something that may not exist yet.
+fn resolve(path: &Path, links_left: u32) -> io::Result<PathBuf> {
+    let mut real = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir {
+            _ = real.pop()
+        } else {
+            real.push(part)
+        }
+        if let Ok(target) = fs::read_link(&real) {
+            real = resolve(
+                &real.with_file_name("").join(target),
+                links_left.checked_sub(1).ok_or(Errno::LOOP)?,
+            )?;
+        }
+    }
+    Ok(real)
 }
 
 /// Leaves the mounts below `target` as they are.
@@ -79,12 +103,10 @@ fn mount_tmpfs(target: &Path, options: &[String]) -> io::Result<()> {
 }
 
 /// Returns the path to mount, after creating and filling it if it is new.
-fn prepare(volume: &Volume, image: &Path) -> io::Result<PathBuf> {
-    let target = Path::new(&volume.target);
+fn prepare(volume: &Volume, target: &Path, image: &Path) -> io::Result<PathBuf> {
     let in_image = || -> io::Result<Option<PathBuf>> {
         fs::create_dir_all(target)?;
-        let real = target.canonicalize()?;
-        let path = image.join(real.strip_prefix("/").map_err(io::Error::other)?);
+        let path = image.join(target.strip_prefix("/").map_err(io::Error::other)?);
         Ok((!volume.no_copy && volume.subpath.is_none()).then_some(path))
     };
     if let Some(file) = &volume.file {
@@ -183,11 +205,6 @@ fn fill_shared(volume: &Path, in_image: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn copy_owner_and_mode(model: &fs::Metadata, to: &Path) -> io::Result<()> {
-    lchown(to, Some(model.uid()), Some(model.gid()))?;
-    if model.is_symlink() { Ok(()) } else { fs::set_permissions(to, model.permissions()) }
-}
-
 fn create_mount_point(target: &Path, is_directory: bool) -> io::Result<()> {
     if is_directory {
         return fs::create_dir_all(target);
@@ -212,29 +229,6 @@ fn populate(stored: &Path, source: Option<&Path>) -> io::Result<()> {
     }
     sync_filesystem(volumes)?;
     fs::rename(&copy, stored)
-}
-
-/// Copies files, directories and links with their owners and modes, and leaves out sockets and devices.
-fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
-    let mut pending = vec![(from.to_owned(), to.to_owned())];
-    while let Some((from, to)) = pending.pop() {
-        let metadata = from.symlink_metadata()?;
-        if metadata.is_dir() {
-            fs::create_dir(&to)?;
-            for entry in fs::read_dir(&from)? {
-                let name = entry?.file_name();
-                pending.push((from.join(&name), to.join(&name)));
-            }
-        } else if metadata.is_file() {
-            fs::copy(&from, &to)?;
-        } else if metadata.is_symlink() {
-            symlink(fs::read_link(&from)?, &to)?;
-        } else {
-            continue;
-        }
-        copy_owner_and_mode(&metadata, &to)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

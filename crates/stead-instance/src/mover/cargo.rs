@@ -124,9 +124,10 @@ impl<'a> Mover<'a> {
                 return Err(RetryReason::Obstructed(reason));
             }
         }
+        // The steps that need the shell report it if it fails.
         if unit.disks().iter().any(|disk| disk.driver == "btrfs")
             && let Ok(source) = self.volumes().host(&planned.from.0).await
-            && let Some(reason) = source.copy_obstacle(&unit.disks()).await?
+            && let Ok(Some(reason)) = source.copy_obstacle(&unit.disks()).await
         {
             return Err(RetryReason::Obstructed(reason));
         }

@@ -141,6 +141,11 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
         Ok(user) => user,
         Err(e) => return fail(e.to_string()),
     };
+    if [Container::START_OPTION, Container::ENTER_OPTION].iter().any(|option| options.contains(option)) {
+        // Docker does both.
+        stead_os::process_state::raise_open_file_limit();
+        user.groups.extend(Some(user.gid).filter(|own| !user.groups.contains(own)));
+    }
     let mut privileges = Privileges::UNRESTRICTED;
     let unset = options.iter().filter_map(|option| option.strip_prefix(Program::UNSET_OPTION));
     let is_handled_later = |option: &str| {
@@ -154,10 +159,12 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
     }
     // Container runtimes also create a missing working directory.
     let created = fs::create_dir_all(directory);
+    let mut needs_init = false;
     if options.contains(&Container::START_OPTION) {
-        if let Err(e) = container::start(privileges == Privileges::UNRESTRICTED) {
-            return fail(format!("cannot start the container: {}", stead_os::chain(&e)));
-        }
+        needs_init = match container::start(privileges == Privileges::UNRESTRICTED) {
+            Ok(needs_init) => needs_init,
+            Err(e) => return fail(format!("cannot start the container: {}", stead_os::chain(&e))),
+        };
         // The launcher has emptied the directories in memory.
         let _ = fs::create_dir_all(directory);
     } else if options.contains(&Container::ENTER_OPTION)
@@ -187,6 +194,9 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
     if let Err(e) = switched {
         return fail(format!("cannot switch to user {}: {e}", user.uid));
     }
+    if needs_init && let Err(e) = container::become_init() {
+        return fail(format!("cannot start the init process: {e}"));
+    }
     let mut command = Command::new(program);
     command.args(arguments);
     for name in unset {
@@ -200,7 +210,7 @@ pub fn exec_as(user: &str, directory: &str, rest: &[&str]) -> ExitCode {
             }
         }
     }
-    if std::env::var_os("HOME").is_none_or(|home| home == ROOT_HOME) {
+    if std::env::var_os("HOME").is_none_or(|home| home == ROOT_HOME || home.is_empty()) {
         command.env("HOME", &user.home);
     }
     let error = command.exec();

@@ -174,6 +174,7 @@ impl std::str::FromStr for Reference {
         }
         // As in other runtimes, the first component is a registry if it looks like a hostname.
         let repository = match path.split_once('/') {
+            Some(("docker.io", name)) if !name.contains('/') => format!("docker.io/library/{name}"),
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => path.to_owned(),
             Some(_) => format!("docker.io/{path}"),
             None => format!("docker.io/library/{path}"),

@@ -47,6 +47,9 @@ pub struct Container {
     /// any further crash. Defaults to no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_restarts: Option<u32>,
+    /// The roles that `stead down` stops only after this container has stopped.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub depends_on: BTreeSet<String>,
 }
 
 /// A container's main process, which has its own PID, mount and cgroup namespaces.

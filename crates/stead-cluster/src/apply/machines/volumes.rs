@@ -26,7 +26,9 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Returns the nodes whose disks have a container's anonymous volumes.
 pub fn with_anonymous(layout: &Layout) -> Vec<NodeName> {
-    let is_anonymous = |volume: &Volume| volume.source.is_none() && !volume.tmpfs && !volume.read_only;
+    let is_anonymous = |volume: &Volume| {
+        volume.source.is_none() && volume.file.is_none() && !volume.tmpfs && !volume.read_only
+    };
     let mut nodes = layout.existing_nodes().unwrap_or_default();
     nodes.retain(|node| {
         let container = last_spec(&layout.node_spec_dir(node)).and_then(|spec| spec.container);

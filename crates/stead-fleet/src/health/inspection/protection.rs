@@ -243,7 +243,12 @@ mod tests {
             let config = stead_incus::types::Config::from_iter(
                 settings.iter().map(|(k, v)| ((*k).into(), (*v).into())),
             );
-            let instance = Instance { expanded_config: config.clone(), config, ..Instance::default() };
+            let instance = Instance {
+                name: "db".into(),
+                expanded_config: config.clone(),
+                config,
+                ..Instance::default()
+            };
             Vec::from_iter(of_instance(&instance, &[], now).iter().map(|problem| problem.kind))
         };
         assert_eq!(kinds(&[(REPLICA, "5m")]), [Kind::ReplicaLagging]);

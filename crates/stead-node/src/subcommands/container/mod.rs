@@ -8,7 +8,9 @@ mod mounts;
 mod relay;
 
 use rustix::{
-    process::{Pid, Signal, set_parent_process_death_signal, setsid},
+    process::{
+        DumpableBehavior, Pid, Signal, set_dumpable_behavior, set_parent_process_death_signal, setsid,
+    },
     stdio::dup2_stdin,
     thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe},
 };
@@ -17,13 +19,18 @@ use std::{
     io,
     os::{fd::AsFd, unix::net::UnixStream},
     path::Path,
+    thread,
+    time::Duration,
 };
 use stead_init::container::{self, Launch};
 use stead_netlink::Netlink;
 use stead_spec::node::NetworkUse;
 
-/// Returns only in the process that is to execute the program.
-pub(super) fn start(is_privileged: bool) -> io::Result<()> {
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const START_POLLS: u32 = 50;
+
+/// Returns only in the container's process 1, with whether that must [become an init process](become_init).
+pub(super) fn start(is_privileged: bool) -> io::Result<bool> {
     let Launch { process, tmpfs } = Launch::read()?;
     tmpfs.iter().for_each(|directory| mounts::clear(directory));
     let cgroups = cgroups::Own::find()?;
@@ -41,12 +48,21 @@ pub(super) fn start(is_privileged: bool) -> io::Result<()> {
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWCGROUP)?;
     mounts::set_up(&cgroups, process.read_only, is_privileged)?;
     container::record_main_process(on_node.ok_or_else(|| io::Error::other("/proc/self is not a process"))?)?;
-    if process.init { relay::fork(None) } else { Ok(()) }
+    Ok(process.init)
+}
+
+/// Returns only in a child. Call this as the service's user, who can then write to `/proc/1/fd/1`.
+pub(super) fn become_init() -> io::Result<()> {
+    set_dumpable_behavior(DumpableBehavior::Dumpable)?;
+    relay::fork(None)
 }
 
 /// Like [`start`], for a further process of the running container.
 pub(super) fn enter() -> io::Result<()> {
-    let pid = container::main_process().ok_or_else(|| io::Error::other("the service is not running"))?;
+    // A hook starts together with the main process.
+    let find = |_| container::main_process().ok_or_else(|| thread::sleep(START_POLL_INTERVAL)).ok();
+    let pid =
+        (0..START_POLLS).find_map(find).ok_or_else(|| io::Error::other("the service is not running"))?;
     let open = |kind: &str| File::open(format!("/proc/{}/ns/{kind}", pid.as_raw_nonzero()));
     for namespace in ["net", "cgroup", "pid", "mnt"].map(open) {
         move_into_link_name_space(namespace?.as_fd(), None)?;

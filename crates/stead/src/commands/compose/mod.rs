@@ -50,7 +50,16 @@ impl ComposeFile<'_> {
                 .for_each(|(name, value)| redactor.learn_variable(name, value));
         }
         let mut values = serde_json::json!(self.project);
-        redactor.messages(&mut values);
+        // A password such as `postgres` must not be removed from names and paths, which would also give it away.
+        for service in values["services"].as_array_mut().into_iter().flatten() {
+            for key in ["build", "entrypoint", "command", "environment", "post_start", "health"] {
+                redactor.messages(&mut service[key]);
+            }
+            let mounts = service["mounts"].as_array_mut().into_iter().flatten();
+            mounts
+                .filter_map(|mount| mount.pointer_mut("/source/inline"))
+                .for_each(|file| redactor.messages(file));
+        }
         values
     }
 

@@ -60,10 +60,10 @@ int main(int count, char **words) {
     if (starts >= 0 && lseek(starts, 0, SEEK_END) == 0) return puts("the file is empty"), 1;
     if (starts < 0) starts = open("/data/starts", O_WRONLY | O_CREAT, 0644), fsync(open("/data", O_RDONLY));
     if (write(starts, "x", 1) != 1 || (atoi(getenv("SYNC")) && fsync(starts))) return perror("starts"), 1;
-    struct rlimit files; gid_t group = 0;
-    getrlimit(RLIMIT_NOFILE, &files); getgroups(1, &group);
+    struct rlimit files; gid_t groups[2] = {0};
+    getrlimit(RLIMIT_NOFILE, &files); getgroups(2, groups);
     FILE *facts = fopen("/tmp/facts", "w");
-    fprintf(facts, "%d %d %d %s", getuid(), group, (int)files.rlim_cur, getenv("STEAD_NODE")); fclose(facts);
+    fprintf(facts, "%d %d %d %s", getuid(), groups[1], (int)files.rlim_cur, getenv("STEAD_NODE")); fclose(facts);
     address.sin_addr.s_addr = INADDR_ANY;
     setsockopt(server, SOL_SOCKET, SO_REUSEADDR, &yes, sizeof yes);
     if (bind(server, (void *)&address, sizeof address) || listen(server, 50)) return perror("bind"), 1;
@@ -243,7 +243,7 @@ fn a_health_check_does_not_pass_for_a_service_that_has_ended() {
     );
     let found = stead(&w, &["test", &w.file("test", &text), "--no-shrink"]);
     assert!(
-        found.code != 0 && found.stdout.contains("app is not running"),
+        found.code != 0 && found.stdout.contains("the service is not running"),
         "{}{}",
         found.stdout,
         found.stderr

@@ -28,7 +28,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "[{path: second.env, format: raw}]",
         ],
     ),
-    ("user", &["'1000'", "1000:1001", "${U:-0}"]),
+    ("user", &["'1000'", "1000:1001", "${P:-0}"]),
     ("working_dir", &["/a", "/${A}"]),
     ("hostname", &["one", "h-${A}"]),
     (
@@ -105,7 +105,7 @@ fn generate(random: &mut Random, root: &Path) {
         ENV_FILES.iter().for_each(|(name, text)| write(&format!("{directory}/{name}"), text));
     }
     write(".env", DOTENV);
-    write("part/.env", "A=hidden\nU=7\n");
+    write("part/.env", "A=hidden\nP=7\n");
     write("base/base.yaml", &format!("services:\n  base:\n{IMAGE}{}", keys(random, false)));
     write("part/part.yaml", &format!("services:\n  part:\n{IMAGE}{}{TOP}", keys(random, false)));
     let [plain, child, grandchild, of_plain, of_child] = [(); 5].map(|()| keys(random, true));
@@ -176,7 +176,7 @@ fn of_stead(service: &Value, root: &Path) -> Value {
     json!({
         "environment": service["environment"],
         "ports": sorted(items(&service["ports"]).map(|port| json!([port["target"], port["host_ip"], port["udp"] == true]))),
-        "volumes": sorted(items(&service["mounts"]).map(|mount| json!([mount["target"], source(&mount["source"]), mount["read_only"]]))),
+        "volumes": sorted(items(&service["mounts"]).filter(|mount| mount["target"] != "/dev/shm").map(|mount| json!([mount["target"], source(&mount["source"]), mount["read_only"]]))),
         "networks": sorted(networks.map(|(name, network)| json!([name, sorted(items(&network["aliases"]).cloned())]))),
         "waits for jobs": sorted(fields(&service["depends_on"]).map(|(name, condition)| json!([name, condition != "started"]))),
         "health": [Vec::from_iter(items(&health["test"])), health["retries"], health["interval_us"], health["timeout_us"], health["start_period_us"]],

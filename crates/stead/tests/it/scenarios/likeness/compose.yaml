@@ -24,7 +24,7 @@ services:
     ulimits: { nofile: 999 }
     cap_drop: [ALL]
     security_opt: [no-new-privileges]
-    tmpfs: ["/scratch:size=1m,exec", /run]
+    tmpfs: ["/scratch:size=1m,exec", /run, /lock]
     extra_hosts: ["extra=192.0.2.7"]
     volumes_from: ["plain:ro"]
   hidden:

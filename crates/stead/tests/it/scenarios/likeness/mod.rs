@@ -15,7 +15,7 @@ base: scratch
 overlays: [{path: root.tar}]
 container: {names: ["localhost/probe:1"], command: [/probe.sh]}
 "#;
-const MAKE_ROOT: &str = r#"cd "$1" && mkdir -p root && cd root && mkdir bin data etc run www && mkdir -m 1777 tmp
+const MAKE_ROOT: &str = r#"cd "$1" && mkdir -p root && cd root && mkdir bin data etc run www && mkdir -m 1777 tmp && ln -s run/lock lock
 cp "$(command -v busybox)" bin/ && for name in $(busybox --list); do [ -e "bin/$name" ] || ln -s busybox "bin/$name"; done
 echo root:x:0:0::/root:/bin/sh >etc/passwd; echo root:x:0: >etc/group; echo hello >www/index.html
 cp -p ../probe.sh . && tar -cf ../root.tar ."#;

@@ -23,10 +23,13 @@ report() {
   say "fixed address" sh -c "ip -o -4 address | grep -o '10\.55\.0\.[0-9]*/24'"
   can "default route" sh -c 'ip route | grep -q ^default'
   say resolver sh -c "ip link show eth0 >/dev/null && grep ^nameserver /etc/resolv.conf"
-  for name in plain front-alias hidden sql nobody; do can "resolves $name" found $name; done
+  for name in plain plain.likeness_default front-alias hidden sql nobody; do can "resolves $name" found $name; done
   say "extra host" sh -c "awk '\$2 == \"extra\" { print \$1 }' /etc/hosts"
   can "reaches the database" timeout 2 wget -q -O- http://10.55.0.9/
   can "reaches a local server" timeout 2 wget -q -O- http://127.0.0.1:81/
+  can "writes to the log of process 1" sh -c "echo >/proc/1/fd/1"
+  can "has a mount table" test -s /etc/mtab -o -L /etc/mtab
+  say "behind a link" flags /run/lock
   say "shared file" cat /data/prepared
 }
 # All servers start first.
