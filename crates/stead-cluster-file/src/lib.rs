@@ -715,7 +715,7 @@ mod tests {
         assert_eq!(err("nodes: 0"), "c.yaml:3: nodes: 0 is not between 1 and 1000");
         assert!(err("nodes: [{name: a}, {name: a}]").contains("a is listed twice"));
         // Errors inside an untagged enum have the same format as other errors.
-        insta::assert_snapshot!(err("nodes:\n  - name: a\n    disk: []"), @r#"c.yaml:5:5: unknown key "disk", expected one of name, role, machine, overlays, addresses, mac, macs, hostname, aliases, after, routes"#);
+        insta::assert_snapshot!(err("nodes:\n  - name: a\n    disk: []"), @r#"c.yaml:5:5: unknown key "disk", expected one of name, role, machine, overlays, addresses, mac, macs, hostname, aliases, network_aliases, after, routes"#);
         insta::assert_snapshot!(err("nodes:\n  - {name: a, machine: {memmory: 1GiB}}"), @r#"c.yaml:4:25: unknown key "memmory", expected one of backend, cpus, memory, disks, persistent_root, fork, kernel_arguments, nic_model, remote, privileged; did you mean "memory"?"#);
         insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a node count, a count per role, or a list of nodes"#);
         insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a node count, a count per role, or a list of nodes");

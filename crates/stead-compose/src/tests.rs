@@ -165,7 +165,12 @@ fn mistakes_are_named_with_their_lines() {
         ("mem_limit: lots", "not a size"),
         ("volumes: ['a:/proc/a']", "the node itself needs"),
         ("hostname: 'a b'", "hostname"),
-        ("networks: {n: {ipv4_address: 10.0.0.5}}", "subnet"),
+        ("networks: {default: {ipv4_address: 10.0.0.5}}", "subnet"),
+        ("networks: [typo]", "`networks` lacks typo"),
+        ("volumes: ['/data:ro']", "needs a source and a target"),
+        ("volumes: /data", "expected a list"),
+        ("ports: !overide [80]", "not !reset or !override"),
+        ("tmpfs: ['/a:size=lots']", "not a size"),
         ("secrets: [key]", "`file`"),
         ("working_dir: data", "absolute path"),
         ("ulimits: {nofile: {soft: 9, hard: 3}}", "soft limit"),
@@ -279,7 +284,7 @@ fn a_test_shares_exactly_the_files_that_several_services_have() {
 #[test]
 fn a_service_knows_only_the_peers_on_its_networks() {
     let yaml = "services: {web: {image: a, networks: [front]}, db: {image: a, networks: {back: {aliases: [sql]}}}, \
-                app: {image: a, networks: [front, back]}}\nnetworks: {back: {internal: true}}";
+                app: {image: a, networks: [front, back]}}\nnetworks: {front: , back: {internal: true}}";
     let spec = convert(yaml).unwrap();
     let nodes = spec.resolve();
     let view = |index: usize| {

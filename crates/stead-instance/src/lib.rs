@@ -13,6 +13,7 @@
 //!
 //! Nodes link this crate, so it must not depend on the planner. Callers choose the target and keep any journal.
 
+pub mod copy_names;
 pub mod deletion;
 pub mod drain;
 pub mod engine_commands;

@@ -1,9 +1,6 @@
 //! Reads the top-level `networks`, and a service's keys about networks and names.
 
-use super::{
-    entry::{Entry, Result},
-    service::host_name,
-};
+use super::entry::{Entry, Result};
 use crate::{Attachment, Network, Networking, Service};
 use ipnet::Ipv4Net;
 use std::{collections::BTreeMap, net::IpAddr};
@@ -204,4 +201,8 @@ pub(super) fn dns(service: &Entry<'_>) -> Result<Dns> {
         dns.servers.extend(entry.convert("an IP address", parse)?);
     }
     Ok(dns)
+}
+
+pub(super) fn host_name(entry: &Entry<'_>) -> Result<String> {
+    entry.convert("a valid hostname", |text| is_host_name(text).then(|| text.to_owned()))
 }

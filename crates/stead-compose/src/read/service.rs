@@ -203,13 +203,10 @@ fn absolute_path(entry: &Entry<'_>) -> Result<String> {
 
 /// An unset variable often leaves such a key empty.
 fn optional_host_name(service: &Entry<'_>, key: &str) -> Result<Option<String>> {
-    let name = service
-        .read(key, |entry| if entry.text()?.is_empty() { Ok(None) } else { host_name(entry).map(Some) })?;
+    let name = service.read(key, |entry| {
+        if entry.text()?.is_empty() { Ok(None) } else { networks::host_name(entry).map(Some) }
+    })?;
     Ok(name.flatten())
-}
-
-pub(super) fn host_name(entry: &Entry<'_>) -> Result<String> {
-    entry.convert("a valid hostname", |text| is_host_name(text).then(|| text.to_owned()))
 }
 
 fn hook(entry: &Entry<'_>) -> Result<Hook> {

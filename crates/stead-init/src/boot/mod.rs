@@ -32,9 +32,6 @@ use std::{
 /// Path of `stead-node` inside a namespace machine's root, from which PID 1 is re-executed.
 pub const SELF_PATH: &str = stead_spec::node::NODE_PROGRAM;
 
-/// The directory of the data disk that stores a container's volumes, which is outside the root's overlay.
-pub const VOLUMES_PATH: &str = "/run/stead/container-volumes";
-
 /// Maximum number of layers, which is overlayfs's limit on lower directories.
 pub const MAX_LAYERS: usize = 500;
 
@@ -76,7 +73,7 @@ pub struct Facts {
     pub console: Option<PathBuf>,
     /// Whether a namespace machine has its own AppArmor policy namespace.
     pub apparmor_namespace: bool,
-    /// Whether the node runs a container, for which the second stage needs [`VOLUMES_PATH`].
+    /// Whether the node runs a container, for which the second stage needs [`crate::container::VOLUMES_PATH`].
     pub has_volumes: bool,
     /// The host-wide sysctls of which a namespace machine gets writable copies, as paths below /proc/sys.
     pub shadowed_sysctls: Vec<String>,
@@ -258,7 +255,7 @@ pub fn plan(facts: &Facts) -> Result<BootPlan, PlanError> {
     plan.required(Step::Directory { path: root.join("run/stead") });
     if facts.has_volumes {
         let source = facts.staging.join("data/volumes");
-        let target = root.join(VOLUMES_PATH.trim_start_matches('/'));
+        let target = root.join(crate::container::VOLUMES_PATH.trim_start_matches('/'));
         plan.required(Step::Directory { path: source.clone() });
         plan.required(Step::Directory { path: target.clone() });
         plan.required(Step::Bind { source, target });

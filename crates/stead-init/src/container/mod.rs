@@ -7,7 +7,7 @@ mod volumes;
 
 pub use volumes::make_read_only;
 
-use crate::{boot::VOLUMES_PATH, sys::files::sync_filesystem};
+use crate::sys::files::sync_filesystem;
 use rustix::{
     mount::{UnmountFlags, mount_bind, unmount},
     process::Pid,
@@ -21,6 +21,8 @@ use std::{
 use stead_os::{PathContext, PathError};
 use stead_spec::node::{Container, Process, Volume};
 
+/// The directory of the data disk that stores a container's volumes, which is outside the root's overlay.
+pub const VOLUMES_PATH: &str = "/run/stead/container-volumes";
 /// The root filesystem without the mounts that hide parts of it.
 const IMAGE: &str = "/run/stead/image";
 /// The files through which the node and the launcher of the main process communicate.

@@ -3,10 +3,10 @@
 //! This runs in the new root, where a link in the image cannot lead to the host's files.
 
 use super::{
-    STATE,
+    STATE, VOLUMES_PATH,
     tree::{copy_owner_and_mode, copy_tree},
 };
-use crate::{boot::VOLUMES_PATH, sys::files::sync_filesystem};
+use crate::sys::files::sync_filesystem;
 use rustix::{
     fs::{CWD, statvfs},
     io::Errno,

@@ -10,12 +10,13 @@
 //! | [`promotion`] | replaces a lost instance with its replica, and keeps the diverged original |
 
 pub mod copies;
-pub mod names;
 pub mod point;
 pub mod promotion;
 pub mod record;
 pub mod replica;
 pub mod schedule;
+
+pub use crate::copy_names as names;
 
 use crate::{project_of, protection::Storage, volumes::VolumeError};
 use std::time::Duration;

@@ -6,7 +6,7 @@ use super::{
     leftover::{has_record, own_records},
     path::{has_directories, pool_dir},
 };
-use crate::{id_from_host_name, id_of, project_or_default, unit::names};
+use crate::{copy_names as names, id_from_host_name, id_of, project_or_default};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 use stead_core::engine_names::{InstanceId, MemberName};

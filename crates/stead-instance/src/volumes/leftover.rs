@@ -5,11 +5,11 @@ use super::{
     path::{has_directories, pool_dir},
 };
 use crate::{
+    copy_names as names,
     engine_commands::{sql_command, sql_string},
     id_from_host_name, id_of, project_or_default,
     shell::quote,
     temporary::LXD_MOVE_PREFIX,
-    unit::names,
 };
 use futures_util::{StreamExt, stream};
 use std::{

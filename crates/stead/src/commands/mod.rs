@@ -6,6 +6,7 @@
 pub mod cluster;
 pub mod cluster_options;
 pub mod compose;
+mod compose_images;
 pub mod create;
 pub mod doctor;
 pub mod down;

@@ -55,7 +55,8 @@ fn parse_time(text: &str) -> Result<Timestamp, String> {
 }
 
 impl Run for RestoreInstances {
-    const IS_DESTRUCTIVE: bool = false;
+    const IS_DESTRUCTIVE: bool = true;
+
     const STREAMS: bool = false;
     const NEEDS_SESSION: bool = true;
 

@@ -173,7 +173,14 @@ fn an_imported_export_stays(lab: &Lab, unit: &Unit<'_>) {
 fn a_damaged_replica_is_replaced(lab: &Lab, unit: &Unit<'_>) {
     lab.fleet_ok(&["replicate", unit.name()]);
     let is_replica = |name: &str| name.starts_with("stead-replica-") && name.ends_with(unit.name());
-    let replica = lab.f.instances().into_iter().find(|instance| is_replica(&instance.name)).unwrap().name;
+    let replica = lab
+        .f
+        .instances()
+        .into_iter()
+        .map(|instance| instance.name)
+        .filter(|name| is_replica(name))
+        .max()
+        .unwrap();
     let snapshots: Vec<String> =
         serde_json::from_str(&run(&lab.f, &format!("query /1.0/instances/{replica}/snapshots"))).unwrap();
     run(

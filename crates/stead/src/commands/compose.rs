@@ -1,7 +1,5 @@
 //! Turns a compose file into a cluster for `stead up` and `stead test`.
 
-mod images;
-
 use super::preflight;
 use crate::{
     cli::App,
@@ -164,7 +162,7 @@ impl ComposeFile<'_> {
         Ok(project)
     }
 
-    fn error(&self, key: &str, reason: String) -> Error {
+    pub(super) fn error(&self, key: &str, reason: String) -> Error {
         self.project.locate(KeyError::new(key, reason)).into()
     }
 }
@@ -172,10 +170,10 @@ impl ComposeFile<'_> {
 /// Services share the host's kernel if they can, as they do with Docker.
 fn default_backend(app: &App) -> Backend {
     let facts = preflight::facts(app);
-    match backend::unmet_requirements(Backend::Namespace, &facts).is_empty() {
-        true => Backend::Namespace,
-        false => backend::choose(&facts).backend,
-    }
+    let shares_kernel = |it: &Backend| {
+        !it.has_kernel() && it.supports_mounts() && backend::unmet_requirements(*it, &facts).is_empty()
+    };
+    backend::ALL.iter().copied().find(shares_kernel).unwrap_or_else(|| backend::choose(&facts).backend)
 }
 
 /// Names everything that Stead cannot reproduce at once, before any image is fetched.
