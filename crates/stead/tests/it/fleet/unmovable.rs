@@ -45,7 +45,8 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
 
     let refused = fleet(&["evacuate"]);
     assert_eq!(refused.code, 1);
-    for reason in ["has backups (nightly)", "http (proxy)", "volume data in local pool", "forward 192.0.2.1"]
+    for reason in
+        ["has backups (nightly)", "http (proxy)", "another volume data in pool", "forward 192.0.2.1"]
     {
         assert!(refused.stderr.contains(reason), "{reason}");
     }
