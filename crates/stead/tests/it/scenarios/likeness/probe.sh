@@ -2,7 +2,7 @@
 # Prints what a service sees, without the values that differ between two correct runs.
 say() { echo "$1: $(shift; "$@" 2>/dev/null | xargs)"; }
 can() { name=$1; shift; if "$@" >/dev/null 2>&1; then echo "$name: yes"; else echo "$name: no"; fi; }
-flags() { awk -v at="$1" '$2 == at { found = $3 " " $4 } END { print found }' /proc/mounts | tr ', ' '\n\n' | grep -E '^(tmpfs|r[ow]|noexec|nosuid|size=.*)$'; }
+flags() { awk -v at="$1" '$2 == at { found = $3 " " $4 } END { print found }' /proc/mounts | tr ', ' '\n' | grep -E '^(tmpfs|r[ow]|noexec|nosuid|size=.*)$'; }
 limit() { cat "/sys/fs/cgroup/$2" "/sys/fs/cgroup/$1/$3" | sed 's/ .*//; s/^max$\|^-1$\|^922337.*/none/'; }
 found() { timeout 1 nslookup -type=a "$1." 127.0.0.11 | grep -q '^Name:'; }
 report() {
@@ -12,7 +12,7 @@ report() {
   say signals grep -E '^Sig(Blk|Ign):' /proc/self/status
   say variables sh -c "env | cut -d= -f1 | grep -v '^STEAD_' | sort"
   say directory pwd
-  say "open files" sh -c '[ -z "$LIMITED" ] || ulimit -n'
+  say "open files" sh -c "[ -z '$LIMITED' ] || ulimit -n"
   say memory limit memory memory.max memory.limit_in_bytes
   say cpu limit cpu cpu.max cpu.cfs_quota_us
   for at in /dev/shm /scratch; do say "$at" flags $at; done
