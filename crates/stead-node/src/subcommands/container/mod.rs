@@ -28,6 +28,11 @@ use stead_spec::node::NetworkUse;
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const START_POLLS: u32 = 50;
+/// What a container without a network takes over from its node.
+const NETWORK_SETTINGS: [&str; 2] =
+    ["/proc/sys/net/ipv4/ip_unprivileged_port_start", "/proc/sys/net/ipv4/ping_group_range"];
+/// glibc's posix_spawn(3) leaves these signals ignored, and its sigaction(2) refuses them.
+const RESERVED_SIGNALS: [libc::c_long; 2] = [32, 33];
 
 /// Returns only in the container's process 1, with whether that must [become an init process](become_init).
 pub(super) fn start(is_privileged: bool) -> io::Result<bool> {
@@ -43,6 +48,11 @@ pub(super) fn start(is_privileged: bool) -> io::Result<bool> {
 
     set_parent_process_death_signal(Some(Signal::KILL))?;
     setsid()?;
+    for signal in RESERVED_SIGNALS {
+        let default = [0u64; 4];
+        // SAFETY: zeros are the kernel's `struct sigaction` for the default action, and nothing is written back.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), 0usize, size_of::<u64>()) };
+    }
     input.map(|(reader, _)| dup2_stdin(reader)).transpose()?;
     let on_node = fs::read_link("/proc/self")?.to_str().and_then(|id| Pid::from_raw(id.parse().ok()?));
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWCGROUP)?;
@@ -79,7 +89,12 @@ fn unshare(flags: UnshareFlags) -> io::Result<()> {
 fn choose_network(network: Option<&NetworkUse>) -> io::Result<Option<UnixStream>> {
     match network {
         Some(NetworkUse::None) => {
+            let settings = NETWORK_SETTINGS.map(|path| (path, fs::read(path)));
             unshare(UnshareFlags::NEWNET)?;
+            for (path, value) in settings {
+                // As on the node itself, a setting that the kernel refuses is not fatal.
+                let _ = value.and_then(|value| fs::write(path, value));
+            }
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async { Netlink::open()?.up("lo").await }).map_err(io::Error::other)?;
             Ok(None)
