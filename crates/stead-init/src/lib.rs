@@ -20,6 +20,7 @@ pub mod instance_sysctls;
 pub mod lxcfs;
 pub mod memory_logs;
 pub mod modules;
+pub mod name_files;
 pub mod netboot;
 pub mod network;
 pub mod ntp;

@@ -87,6 +87,7 @@ fn descend(root: &Path, relative: &Path, keep_owners: bool, each: &mut Visitor<'
         mode: meta.mode() & 0o7777,
         uid,
         gid,
+        mtime: None,
         xattrs: Vec::new(),
     };
     if kind.is_dir() {

@@ -31,6 +31,8 @@ const ZSTD_LEVEL: &str = "3";
 pub enum Packing {
     /// zstd, for the layers of a root filesystem.
     Zstd,
+    /// The same, and the entries keep their own times.
+    ZstdWithTimes,
     /// No compression, for files that are already compressed. GRUB can read an uncompressed squashfs, but not one that
     /// uses zstd.
     Uncompressed,
@@ -39,7 +41,7 @@ pub enum Packing {
 impl Packing {
     fn arguments(self) -> &'static [&'static str] {
         match self {
-            Self::Zstd => &["-comp", "zstd", "-Xcompression-level", ZSTD_LEVEL],
+            Self::Zstd | Self::ZstdWithTimes => &["-comp", "zstd", "-Xcompression-level", ZSTD_LEVEL],
             // Nothing is compressed, but the superblock must still name a compressor that GRUB supports.
             Self::Uncompressed => {
                 &["-comp", "gzip", "-noI", "-noId", "-noD", "-noF", "-noX", "-no-fragments", "-b", "1M"]
@@ -53,7 +55,7 @@ pub fn invocation(out: &Path, packing: Packing) -> Program {
     let epoch = EPOCH.to_string();
     let args = ["-".into(), out.as_os_str().to_owned(), "-tar".into(), "-noappend".into()];
     let others: Vec<OsString> = vec![
-        "-all-time".into(),
+        if matches!(packing, Packing::ZstdWithTimes) { "-root-time" } else { "-all-time" }.into(),
         epoch.clone().into(),
         "-mkfs-time".into(),
         epoch.into(),

@@ -130,7 +130,10 @@ impl Builder<'_> {
                 put(&mut &status[..])
             };
         let artifact = if self.job.recipe.kind == RecipeKind::Node {
-            squashfs::pack(self.store, scratch, "base", |sink| {
+            let is_container = matches!(self.job.recipe.base, Base::Oci(_));
+            let packing =
+                if is_container { squashfs::Packing::ZstdWithTimes } else { squashfs::Packing::Zstd };
+            squashfs::pack_as(packing, self.store, scratch, "base", |sink| {
                 merged.write(sources, &mut |entry, data| {
                     secrets::inspect(entry, data, &mut warnings, &mut |entry, data| {
                         read_packages(entry, data, &mut |d| sink.put(entry, d))

@@ -94,7 +94,7 @@ pub fn tree(recipe: &Recipe, dir: &Path) -> Result<Source> {
         let path = clean.join("/").into_bytes();
         let path = if has_links { merge_usr(path, directory) } else { path };
         let (uid, gid) = (u64::from(owner.0), u64::from(owner.1));
-        let entry = Entry { path: path.clone(), kind, mode, uid, gid, xattrs: Vec::new() };
+        let entry = Entry { path: path.clone(), kind, mode, uid, gid, mtime: None, xattrs: Vec::new() };
         if !path.is_empty() {
             entries.insert(path, (entry, data));
         }

@@ -1,6 +1,6 @@
 //! A container's names: /etc/hosts, /etc/resolv.conf, and the DNS server at Docker's address (RFC 1035, section 4).
 
-use crate::network::files;
+use crate::name_files as files;
 use std::{
     collections::BTreeMap,
     io,

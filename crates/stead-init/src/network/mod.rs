@@ -7,8 +7,9 @@ pub mod announcement;
 pub mod apply;
 pub mod dhcp;
 mod drift;
-pub mod files;
 pub mod routes;
+
+pub use crate::name_files as files;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};

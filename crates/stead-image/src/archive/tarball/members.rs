@@ -30,6 +30,8 @@ pub struct Member {
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
+    /// In seconds since 1970, or 0 if the header has no valid time.
+    pub mtime: u64,
     /// Extended attributes as (name, value), unordered.
     pub xattrs: Vec<(String, Vec<u8>)>,
     /// Offset of the contents in the archive. `None` for sparse files.
@@ -337,6 +339,7 @@ impl<R: Read> Members<R> {
             mode,
             uid,
             gid,
+            mtime: header.mtime().unwrap_or(0),
             xattrs,
             offset: Some(self.position),
             extents: VecDeque::from([(0, size)]),

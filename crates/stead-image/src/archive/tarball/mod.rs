@@ -84,6 +84,8 @@ pub struct Entry {
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
+    /// Only the entries of a container image keep their times, on which caches such as Python's depend.
+    pub mtime: Option<u32>,
     /// Extended attributes, sorted by name.
     pub xattrs: Vec<(String, Vec<u8>)>,
 }
@@ -91,7 +93,15 @@ pub struct Entry {
 impl Entry {
     /// Returns a directory entry owned by root.
     pub fn directory(path: &[u8], mode: u32) -> Self {
-        Self { path: path.to_vec(), kind: Kind::Directory, mode, uid: 0, gid: 0, xattrs: Vec::new() }
+        Self {
+            path: path.to_vec(),
+            kind: Kind::Directory,
+            mode,
+            uid: 0,
+            gid: 0,
+            mtime: None,
+            xattrs: Vec::new(),
+        }
     }
     /// Returns the path as text, for messages.
     pub fn name(&self) -> String {
@@ -202,12 +212,21 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
     if u32::try_from(uid).is_err() || u32::try_from(gid).is_err() {
         return Err(rejected(name, "has a uid or gid that is out of range"));
     }
+    let mtime = u32::try_from(member.mtime).ok().filter(|_| policy.oci);
     if policy.oci {
         if is_aufs_internal(&path) {
             // AUFS, an old Docker storage driver, kept hard-linked files in this directory. Other entries link to those
             // files.
             let linked = path.starts_with(b".wh..wh.plnk/") && matches!(kind, Kind::File(_));
-            return Ok(linked.then_some(Entry { path, kind, mode, uid, gid, xattrs: kept_xattrs(member) }));
+            return Ok(linked.then_some(Entry {
+                path,
+                kind,
+                mode,
+                uid,
+                gid,
+                mtime,
+                xattrs: kept_xattrs(member),
+            }));
         }
         let at = path.iter().rposition(|b| *b == b'/').map_or(0, |p| p + 1);
         if let Some(hidden) = path[at..].strip_prefix(b".wh.") {
@@ -218,10 +237,10 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
             } else {
                 ([&path[..at], hidden].concat(), Kind::Whiteout)
             };
-            return Ok(Some(Entry { path, kind, mode, uid, gid, xattrs: Vec::new() }));
+            return Ok(Some(Entry { path, kind, mode, uid, gid, mtime, xattrs: Vec::new() }));
         }
     }
-    Ok(Some(Entry { path, kind, mode, uid, gid, xattrs: kept_xattrs(member) }))
+    Ok(Some(Entry { path, kind, mode, uid, gid, mtime, xattrs: kept_xattrs(member) }))
 }
 
 /// Returns whether a path is internal to AUFS, a storage driver that older Docker versions used.
@@ -445,7 +464,7 @@ pub struct Writer<W: io::Write> {
 }
 
 impl<W: io::Write> Writer<W> {
-    /// Creates a writer that gives every entry the timestamp `mtime` and a path prefix, such as `rootfs/`.
+    /// Creates a writer that gives entries without a time the timestamp `mtime`, and all a path prefix, such as `rootfs/`.
     pub fn new(inner: W, mtime: u64, prefix: &'static str) -> Self {
         Self { builder: tar::Builder::new(inner), mtime, prefix }
     }
@@ -479,7 +498,7 @@ impl<W: io::Write> Writer<W> {
         header.set_mode(entry.mode);
         header.set_uid(entry.uid);
         header.set_gid(entry.gid);
-        header.set_mtime(self.mtime);
+        header.set_mtime(entry.mtime.map_or(self.mtime, u64::from));
         header.set_size(0);
         match &entry.kind {
             Kind::Directory => {

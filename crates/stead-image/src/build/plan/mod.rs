@@ -510,7 +510,7 @@ fn imported_base_key(
         }
         Base::Oci(oci) => {
             let path = existing(dir, &oci.path, "base.oci")?;
-            key.text("oci").text(inputs.file(&crate::oci::key_file(&path)?)?.as_str());
+            key.text("oci-2").text(inputs.file(&crate::oci::key_file(&path)?)?.as_str());
             key.text(oci.reference.as_deref().unwrap_or_default());
         }
     }

@@ -22,9 +22,10 @@ static NO_SPACE: LazyLock<Regex> = LazyLock::new(|| {
         r"no space left|out of (disk )?space|(not enough|insufficient) (disk )?space|\bENOSPC\b|disk (is )?full|(errno|error|error number|returned)[:= ]+28\b",
     )
 });
+/// A failed disk of a namespace node has shrunk, so ext4 reports that it has no memory for a directory's block.
 static IO_ERROR: LazyLock<Regex> = LazyLock::new(|| {
     pattern(
-        r"input/output error|\bI/O error|\bE(IO|ROFS|UCLEAN)\b|read-only file ?system|structure needs cleaning|sync failed|(errno|error|error number|returned)[:= ]+(5|30)\b|\bSIGBUS\b",
+        r"input/output error|\bI/O error|\bE(IO|ROFS|UCLEAN)\b|read-only file ?system|structure needs cleaning|cannot allocate memory|sync failed|(errno|error|error number|returned)[:= ]+(5|30)\b|\bSIGBUS\b",
     )
 });
 static DAMAGE: LazyLock<Regex> = LazyLock::new(|| {

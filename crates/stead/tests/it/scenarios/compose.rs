@@ -49,6 +49,8 @@ int main(int count, char **words) {
     struct sockaddr_in address = {AF_INET, htons(7000), {htonl(INADDR_LOOPBACK)}};
     int server = socket(AF_INET, SOCK_STREAM, 0), yes = 1, byte;
     if (!strcmp(words[1], "check")) return words[2][0] == '$' || connect(server, (void *)&address, sizeof address);
+    struct stat status;
+    if (!strcmp(words[1], "time")) return stat(words[2], &status) || printf("%ld", status.st_mtime) < 0;
     if (!strcmp(words[1], "job")) return sleep(1);
     if (!strcmp(words[1], "write")) return !fopen(words[2], "a") || fputs("", stdout) < 0;
     if (!strcmp(words[1], "cat")) {
@@ -276,6 +278,25 @@ fn a_test_shares_volumes_and_its_snapshots_have_them() {
     assert_eq!(["/data/early", "/data/late"].map(|path| has("b", path)), [true, false]);
     w.ok(&["down", "sharing", "--volumes"]);
     w.ok(&["snapshot", "rm", "sharing"]);
+}
+
+#[stead_test(host, programs("gcc"))]
+fn the_files_of_an_image_keep_their_times() {
+    let (w, compose, directory) = project();
+    let save = r#"cd "$1" && tar --mtime=@1234567890 -cf layer.tar app
+        printf '{"architecture":"%s","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+          "$2" "$(sha256sum <layer.tar | cut -c 1-64)" >config.json
+        echo '[{"Config":"config.json","RepoTags":["old:1"],"Layers":["layer.tar"]}]' >manifest.json
+        tar -cf old.tar manifest.json config.json layer.tar"#;
+    run(
+        "sh",
+        &["-ec", save, "sh", directory.path().to_str().unwrap(), stead_core::Architecture::HOST.name()],
+    );
+    fs::write(&compose, "name: times\nservices: {a: {image: ./old.tar, command: /app idle}}").unwrap();
+    let up = stead(&w, &["up", &compose]);
+    assert_eq!(up.code, 0, "{}", up.stderr);
+    assert_eq!(w.exec("times", "a", &["/app", "time", "/app"]), "1234567890");
+    w.down("times");
 }
 
 #[stead_test(host, programs("gcc"))]

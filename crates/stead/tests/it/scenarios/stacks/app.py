@@ -1,7 +1,7 @@
 """A web server that queues a job for each request, and a worker that stores the jobs.
 
-The variable BUG plants a bug: `reconnect` keeps a broken connection, `pid` trusts a stale pid file, and `fsync` does not sync
-the worker's state.
+The variable BUG plants a bug: `reconnect` keeps a broken connection, `pid` trusts a stale pid file, and `fsync`
+does not sync the worker's state.
 """
 
 import contextlib
@@ -56,7 +56,9 @@ def worker():
     database = None
     while True:
         try:
-            database = database or psycopg2.connect(host="postgres", user="postgres", connect_timeout=2, tcp_user_timeout=5000)
+            database = database or psycopg2.connect(
+                host="postgres", user="postgres", connect_timeout=2, tcp_user_timeout=5000
+            )
             jobs = queue.rpop("jobs", 100) or []
             with database, database.cursor() as cursor:
                 cursor.execute("CREATE TABLE IF NOT EXISTS done (job bytea)")

@@ -3,7 +3,8 @@ name: stack-queue
 x-service: &service { image: "localhost/stacks:1", restart: unless-stopped }
 x-app: &app
   <<: *service
-  environment: { BUG: "${BUG:-}", PYTHONUNBUFFERED: 1 }
+  # This image has no valid .pyc files. Python would write them without a sync.
+  environment: { BUG: "${BUG:-}", PYTHONUNBUFFERED: 1, PYTHONDONTWRITEBYTECODE: 1 }
   init: true
   configs: [app.py]
   depends_on: { postgres: { condition: service_healthy }, redis: { condition: service_started } }
