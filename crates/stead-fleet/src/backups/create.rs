@@ -358,11 +358,12 @@ async fn prepare_export(
     disks: &[Disk],
 ) -> Result<(), BackupError> {
     let host = context.volumes().host(&manifest.member).await?;
-    if try_join_all(disks.iter().map(|disk| host.has_ambiguous_links(disk))).await?.contains(&true) {
-        return Err(BackupError::Refused(
-            "it has hard links in several btrfs subvolumes, which the engine's export would mix up; a replica keeps them".into(),
-        ));
-    }
+    let inspect = async |disk: &Disk| -> Result<(), BackupError> {
+        let obstacle = host.export_obstacle((disk, &dataset(context.client, disk).await?)).await?;
+        obstacle.map_or(Ok(()), |reason| Err(BackupError::Refused(reason)))
+    };
+    try_join_all(disks.iter().filter(|disk| UNIT_DRIVERS.contains(&disk.driver.as_str())).map(inspect))
+        .await?;
     for (disk, volume) in disks[1..].iter().zip(&manifest.volumes) {
         if !UNIT_DRIVERS.contains(&disk.driver.as_str()) {
             continue;

@@ -16,6 +16,7 @@ use super::{
     replica::{damage, delete_after},
 };
 use crate::{
+    deletion::Evidence,
     engine_commands::sql_text,
     hold,
     operations::await_idle,
@@ -177,7 +178,9 @@ async fn prepare(
 ) -> Result<(), UnitError> {
     host.follow_rename(old, disk, &dataset(volumes.client, disk).await?).await?;
     host.ensure_volume(disk).await?;
-    delete_after(volumes, disk, point, index).await
+    delete_after(volumes, disk, point, index).await?;
+    // The point exists, and has everything that counts.
+    Ok(host.purge_replaced(disk, &Evidence::Unused).await?)
 }
 
 /// Renames the copy that an interrupted move of the instance has left under the name of `disk`. It may be newer than the

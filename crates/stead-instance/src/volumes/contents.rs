@@ -13,9 +13,10 @@ else cd "$1"; fi"#;
 /// Prints the subvolumes of the pool `$1` that are inside `$2/$3` or its snapshots, and have white space in their paths.
 const SKIPPED_SUBVOLUMES: &str = r#"list=$(btrfs subvolume list "$1") || exit
 printf '%s\n' "$list" | grep -F -e "$2/$3/" -e "$2-snapshots/$3/" | sed 's/^.* top level [0-9]* path //' | grep '[[:space:]]'; true"#;
-/// Prints an inode number that files with several names have on different devices, which subvolumes are.
-const REUSED_INODE: &str =
-    r#"find . -type f -links +1 -printf '%i %D\n' | sort -u | cut -d ' ' -f 1 | uniq -d | head -n 1"#;
+/// Prints an inode number that files with several names have on different devices, which subvolumes are. Also prints `link` for a
+/// symbolic link whose target starts like the paths in an export.
+const MISREAD: &str = r#"find . -type f -links +1 -printf '%i %D\n' -o -lname "backup/$3*" -printf 'link 1\nlink 2\n' |
+  sort -u | cut -d ' ' -f 1 | uniq -d | tail -n 1"#;
 
 impl Host<'_> {
     /// `dataset` is that of the disk's pool, if it uses ZFS.
@@ -50,11 +51,20 @@ impl Host<'_> {
         Ok(None)
     }
 
-    /// Returns whether an export of `disk` would give a file the contents of another. The engines recognize a hard link by its
-    /// inode number alone, which is unique only in one subvolume.
-    pub async fn has_ambiguous_links(&self, disk: &Disk) -> Result<bool, VolumeError> {
-        Ok(disk.driver == "btrfs"
-            && !self.inside((disk, ""), "list hard links", REUSED_INODE, "").await?.is_empty())
+    /// Returns why an import would not restore what an export of the disk has. The engines recognize a hard link by its inode
+    /// number alone, and tar applies their renaming of paths to the targets of links too.
+    pub async fn export_obstacle(&self, disk: (&Disk, &str)) -> Result<Option<String>, VolumeError> {
+        let prefix = if disk.0.is_custom() { "volume" } else { "container" };
+        Ok(match self.inside(disk, "list links", MISREAD, prefix).await?.as_str() {
+            "" => None,
+            "link" => Some(format!(
+                "it has a symbolic link to backup/{prefix}*, which the engine's import would change"
+            )),
+            _ => Some(
+                "it has hard links in several btrfs subvolumes, which the engine's export would mix up"
+                    .to_owned(),
+            ),
+        })
     }
 
     /// Returns the bytes that an export of a disk needs, in which sparse files have no holes.

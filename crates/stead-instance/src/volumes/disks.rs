@@ -3,7 +3,10 @@
 use super::{Host, VolumeError, VolumePath, has_directories, host::PURGE, metadata, path::pool_dir};
 use crate::{deletion::Evidence, temporary::POINT_PREFIX};
 use jiff::Timestamp;
-use stead_incus::requests::disks::{Disk, DiskKind};
+use stead_incus::{
+    Dialect,
+    requests::disks::{Disk, DiskKind},
+};
 
 /// Prints a value that changes when the host restarts. A namespace node shares its kernel, but gets a new PID 1.
 const BOOT: &str =
@@ -141,6 +144,20 @@ impl Host<'_> {
         let script = r#"[ "$(stat -c %i "$1" 2>/dev/null)" != 256 ] || exit 0
 if [ -e "$1" ]; then rm -f "$1/backup.yaml"; rmdir "$1" || exit; fi; btrfs subvolume create "$1""#;
         self.script("create a volume", script, &[&self.path_of(disk).to_string()]).await.map(drop)
+    }
+
+    /// Deletes the btrfs volume that a rollback had put aside when the power failed. It would block the next rollback.
+    pub(crate) async fn purge_replaced(&self, disk: &Disk, evidence: &Evidence) -> Result<(), VolumeError> {
+        if disk.driver != "btrfs" {
+            return Ok(());
+        }
+        let path = format!(
+            "{}.{}",
+            self.path_of(disk),
+            if self.dialect == Dialect::Lxd { "lxdtmp" } else { "incustmp" }
+        );
+        tracing::debug!("deleting {path} on {}: {evidence}", self.member);
+        self.script("delete a volume", PURGE, &[&path, "btrfs"]).await.map(drop)
     }
 
     /// Protects the ZFS snapshots whose names start with `prefix` from deletion, or ends that protection. Some releases

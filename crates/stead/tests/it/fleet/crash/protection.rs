@@ -219,7 +219,9 @@ fn what_the_engine_would_lose_is_refused(lab: &Lab, unit: &Unit<'_>) {
         "btrfs subvolume delete 'my files' && for s in a b; do btrfs subvolume create $s; echo $s >$s/f; ln $s/f $s/g; done",
     );
     refused(lab.with_repository(&["backup-instances", name]), "hard links");
-    on_volume("btrfs subvolume delete a b && truncate -s 100G sparse");
+    on_volume("btrfs subvolume delete a b && ln -s backup/volume1 relative");
+    refused(lab.with_repository(&["backup-instances", name]), "symbolic link");
+    on_volume("rm relative && truncate -s 100G sparse");
     refused(lab.with_repository(&["backup-instances", name]), "MiB for temporary files");
     on_volume("rm sparse");
 }

@@ -10,6 +10,7 @@ use super::{
     moves::drain,
     unit::Unit,
 };
+use stead_incus::requests::instances::StateAction;
 use stead_instance::unit::record::Replica;
 use stead_testkit::{stead_test, wait::within};
 
@@ -32,6 +33,12 @@ fn await_start(unit: &Unit<'_>) {
     within(RECOVERY_TIMEOUT / 5, "the unit runs", || {
         unit.guest.instance().is_some_and(|now| now.status == "Running")
     });
+}
+
+/// The engine's client waits for an event, which a member that has just restarted may never deliver.
+fn start(lab: &Lab, unit: &Unit<'_>) {
+    let start = lab.f.client.set_instance_state("default", unit.name(), StateAction::Start, RECOVERY_TIMEOUT);
+    lab.f.runtime.block_on(start).unwrap();
 }
 
 fn finish(lab: &Lab) {
@@ -132,7 +139,7 @@ fn replication_cells(name: &'static str, pool: &'static str) {
         let (replica, generation) = recorded(lab, unit);
         delete(lab, unit);
         lab.fleet_ok(&["repair", "--put-back", &format!("{TARGET}:{replica}")]);
-        run(&lab.f, &format!("start {}", unit.name()));
+        start(lab, unit);
         assert_eq!(unit.generation(), generation);
         run(&lab.f, &format!("config unset {} user.stead.replica", unit.name()));
         lab.fleet_ok(&["replicate"]);
@@ -223,7 +230,7 @@ fn backup_cells(name: &'static str, pool: &'static str) {
             Running::held_at(lab, &restore, step, 1).kill_and_inject(fault, &[]);
         }
         lab.rerun(|| lab.f.run_fleet(&restore));
-        run(&lab.f, &format!("start {name}"));
+        start(lab, unit);
         assert_eq!((unit.generation(), lab.f.instances().len()), (1, 1));
     });
 }
