@@ -9,6 +9,14 @@ use stead_testkit::wait::within;
 /// Fails unless the root disk and the volume have the same generation, and the volume is whole.
 const CHECK: &str = "cd /srv && busybox md5sum -c sums && busybox cmp generation /root/generation && test -f link -a link -ef data && test $(busybox stat -c %a .) = 750";
 
+/// Runs the engine's client on the member of `instance`. The client waits for events, which a member that has just restarted may
+/// not deliver to the others.
+#[track_caller]
+pub fn client_beside(lab: &Lab, instance: &str, arguments: &[&str]) -> String {
+    let member = lab.f.runtime.block_on(lab.f.client.instance("default", instance)).unwrap().value.location;
+    lab.f.w.exec(lab.f.name, &member, &[&[lab.f.client.dialect().client()], arguments].concat())
+}
+
 pub struct Unit<'a> {
     lab: &'a Lab,
     pub guest: Guest<'a>,
@@ -23,7 +31,8 @@ impl<'a> Unit<'a> {
         let guest = Guest::start(lab, pool, 0, &[&settings[..], &[("boot.autostart", "true")]].concat());
         let name = &guest.name;
         run(&lab.f, &format!("storage volume create {pool} {name}-data --target {SOURCE}"));
-        run(&lab.f, &format!("config device add {name} data disk pool={pool} source={name}-data path=/srv"));
+        let attach = format!("config device add {name} data disk pool={pool} source={name}-data path=/srv");
+        client_beside(lab, name, &Vec::from_iter(attach.split(' ')));
         run(&lab.f, &format!(r#"query -X PATCH -d {{"description":"books"}} /1.0/instances/{name}"#));
         let unit = Self { lab, guest, written: Cell::new(0) };
         unit.write();
@@ -41,7 +50,11 @@ impl<'a> Unit<'a> {
     }
 
     pub fn sh(&self, instance: &str, script: &str) -> String {
-        super::super::client::cli(&self.lab.f, &["exec", instance, "--", "sh", "-ec", script])
+        client_beside(self.lab, instance, &["exec", instance, "--", "sh", "-ec", script])
+    }
+
+    pub fn stop_replicating(&self) {
+        client_beside(self.lab, self.name(), &["config", "unset", self.name(), "user.stead.replica"]);
     }
 
     /// Writes and syncs the next generation, and returns its number.

@@ -8,9 +8,8 @@ use super::{
     command::Running,
     lab::{BTRFS, DIR, MEMBERS, RECOVERY_TIMEOUT},
     moves::drain,
-    unit::Unit,
+    unit::{Unit, client_beside},
 };
-use stead_incus::requests::instances::StateAction;
 use stead_instance::unit::record::Replica;
 use stead_testkit::{stead_test, wait::within};
 
@@ -33,12 +32,6 @@ fn await_start(unit: &Unit<'_>) {
     within(RECOVERY_TIMEOUT / 5, "the unit runs", || {
         unit.guest.instance().is_some_and(|now| now.status == "Running")
     });
-}
-
-/// The engine's client waits for an event, which a member that has just restarted may never deliver.
-fn start(lab: &Lab, unit: &Unit<'_>) {
-    let start = lab.f.client.set_instance_state("default", unit.name(), StateAction::Start, RECOVERY_TIMEOUT);
-    lab.f.runtime.block_on(start).unwrap();
 }
 
 fn finish(lab: &Lab) {
@@ -75,9 +68,7 @@ fn steps_of_a_move_with_volumes() {
     let mut matrix = Matrix::new(|| Lab::up("cr-cargo", "incus-node"));
     let cell = |lab: &Lab, step: &str, fault: Fault| {
         let units = [BTRFS, DIR].map(|pool| Unit::start(lab, pool));
-        units
-            .iter()
-            .for_each(|unit| drop(run(&lab.f, &format!("config unset {} user.stead.replica", unit.name()))));
+        units.iter().for_each(Unit::stop_replicating);
         let rebalance = ["rebalance", "--policy", &drain(lab), "--parallel", "2"];
         // Only btrfs sends anything ahead.
         let is_ahead = step == MOVE[0];
@@ -139,9 +130,9 @@ fn replication_cells(name: &'static str, pool: &'static str) {
         let (replica, generation) = recorded(lab, unit);
         delete(lab, unit);
         lab.fleet_ok(&["repair", "--put-back", &format!("{TARGET}:{replica}")]);
-        start(lab, unit);
+        client_beside(lab, unit.name(), &["start", unit.name()]);
         assert_eq!(unit.generation(), generation);
-        run(&lab.f, &format!("config unset {} user.stead.replica", unit.name()));
+        unit.stop_replicating();
         lab.fleet_ok(&["replicate"]);
     });
 }
@@ -186,7 +177,7 @@ fn promotion_cells(name: &'static str, pool: &'static str) {
         );
         assert_eq!(lab.sh(SOURCE, &format!("cat {volume}/generation")).trim(), lost.to_string());
         lab.fleet_ok(&["repair", "--discard", &format!("{SOURCE}:{diverged}")]);
-        run(&lab.f, &format!("config unset {} user.stead.replica", unit.name()));
+        unit.stop_replicating();
     });
 }
 
@@ -204,7 +195,7 @@ fn backup_cells(name: &'static str, pool: &'static str) {
     cells(name, pool, &[Fault::KillCommand, Fault::CutSource], |lab, unit, fault| {
         let (name, repository) = (unit.name(), lab.repository());
         let repository = repository.each_ref().map(String::as_str);
-        run(&lab.f, &format!("config unset {name} user.stead.replica"));
+        unit.stop_replicating();
         let _ = std::fs::remove_dir_all(repository[1]);
         let backup = [&["backup-instances", name, "--init"][..], &repository].concat();
         let sum = unit.sh(name, "busybox md5sum </srv/data");
@@ -230,7 +221,7 @@ fn backup_cells(name: &'static str, pool: &'static str) {
             Running::held_at(lab, &restore, step, 1).kill_and_inject(fault, &[]);
         }
         lab.rerun(|| lab.f.run_fleet(&restore));
-        start(lab, unit);
+        client_beside(lab, unit.name(), &["start", unit.name()]);
         assert_eq!((unit.generation(), lab.f.instances().len()), (1, 1));
     });
 }
