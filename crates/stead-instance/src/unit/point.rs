@@ -1,6 +1,6 @@
 //! Makes recovery points: equally named snapshots of all disks of a unit, taken in one pause.
 
-use super::{Unit, UnitError, dataset};
+use super::{Unit, UnitError, dataset, names};
 use crate::{
     deletion::{self, Evidence},
     hold, project_of,
@@ -105,7 +105,7 @@ pub async fn resume(client: &Client, instance: Instance) -> Result<Instance, Err
 
 /// Returns whether an instance is marked as paused. The copy for a backup inherits the mark, and does not count.
 pub fn is_paused(instance: &Instance) -> bool {
-    instance.config.contains_key(PAUSED) && !super::names::is_auxiliary(&instance.name)
+    instance.config.contains_key(PAUSED) && !names::is_auxiliary(&instance.name)
 }
 
 /// Ends all pauses that interrupted commands have left. The caller holds the cluster lock.
@@ -145,7 +145,9 @@ pub(crate) async fn delete_snapshots(
 ) -> Result<(), UnitError> {
     let client = volumes.client;
     let host = volumes.host(&disk.member).await.ok();
-    for snapshot in client.disk_snapshots(disk).await?.iter().filter(|snapshot| is_unwanted(snapshot)) {
+    let mut recorded = client.disk_snapshots(disk).await?;
+    recorded.retain(|snapshot| is_unwanted(snapshot));
+    for snapshot in &recorded {
         if let Some(host) = host.as_ref().filter(|_| disk.driver == "zfs") {
             host.hold_snapshots(disk, &dataset(client, disk).await?, snapshot, false).await?;
         }
@@ -156,6 +158,14 @@ pub(crate) async fn delete_snapshots(
             host.stored_snapshots(disk).await?.iter().filter(|snapshot| is_unwanted(&snapshot.name))
         {
             host.purge_disk(disk, Some(&snapshot.name), &Evidence::Unused).await?;
+        }
+        // A snapshot that a power cut brings back has no record, and the engine then refuses to delete the instance.
+        if !recorded.is_empty()
+            && disk.driver == "btrfs"
+            && !disk.is_custom()
+            && !names::is_auxiliary(&disk.name)
+        {
+            host.sync_disks(std::slice::from_ref(disk)).await?;
         }
     }
     Ok(())
