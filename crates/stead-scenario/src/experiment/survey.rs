@@ -23,6 +23,9 @@ pub(crate) struct Survey {
     pub without_failed_writes: BTreeSet<FilePattern>,
     /// Whether a node's kernel is too old to fail a single write.
     pub has_old_kernel: bool,
+    /// The fault from which the system did not recover. Such a survey is incomplete, and is not stored.
+    #[serde(skip)]
+    pub ended_by: Option<String>,
 }
 
 /// A crash point, and how to reach it again.

@@ -41,7 +41,7 @@ pub(crate) enum SurveyError {
     MissingService(String),
     #[error("a command failed although the system had no fault: {0}")]
     CommandFailed(String),
-    #[error("the system did not work again after a command, a graceful restart or a kill")]
+    #[error("the system did not work again after a command")]
     NotRecovered,
     #[error("the kind {} is not possible: {reason}", serde_json::json!(kind))]
     ImpossibleKind { kind: Kind, reason: String },
@@ -170,7 +170,15 @@ async fn survey_starts(
                 service: Some(service.clone()),
                 ..effect.clone()
             });
-            perform(shell, rules.collect(), journal).await?;
+            match perform(shell, rules.collect(), journal).await {
+                // That is a fault of the system, which only the checks of a run can judge.
+                Err(SurveyError::NotRecovered) => {
+                    let what = if cause == Cause::Restart { "restart" } else { "kill" };
+                    survey.ended_by = Some(format!("a {what} of {} on {node}", services.join(" and ")));
+                    return Ok(());
+                }
+                performed => performed?,
+            }
         }
         collect(shell, nodes, cause, survey).await?;
     }

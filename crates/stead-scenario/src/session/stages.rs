@@ -90,7 +90,14 @@ impl Session<'_> {
         let finished = self.unless_interrupted(self.survey_cluster(random, &journal, report));
         self.save_output(RunDir::Survey, &journal, &self.secrets)?;
         let survey = finished?.map_err(TestError::Survey)?;
-        self.remember(Stage::Survey, &survey)?;
+        match &survey.ended_by {
+            Some(fault) => {
+                let problem = format!("in the survey, the system did not work again after {fault}");
+                (self.progress)(&format!("warning: {problem}"));
+                report.problems.push(problem);
+            }
+            None => self.remember(Stage::Survey, &survey)?,
+        }
         Ok(survey)
     }
 

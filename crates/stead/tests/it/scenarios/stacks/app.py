@@ -1,7 +1,7 @@
 """A web server that queues a job for each request, and a worker that stores the jobs.
 
 The variable BUG plants a bug: `reconnect` keeps a broken connection, `pid` trusts a stale pid file, and `fsync`
-does not sync the worker's state.
+rewrites the worker's state without a sync.
 """
 
 import contextlib
@@ -43,11 +43,13 @@ def web():
 
 
 def save(count):
+    if BUG == "fsync":
+        STATE.write_text(json.dumps(count))
+        return
     with STATE.with_suffix(".new").open("w") as file:
         json.dump(count, file)
         file.flush()
-        if BUG != "fsync":
-            os.fsync(file.fileno())
+        os.fsync(file.fileno())
     STATE.with_suffix(".new").replace(STATE)
 
 
@@ -57,7 +59,12 @@ def worker():
     while True:
         try:
             database = database or psycopg2.connect(
-                host="postgres", user="postgres", connect_timeout=2, tcp_user_timeout=5000
+                host="postgres",
+                user="postgres",
+                connect_timeout=2,
+                tcp_user_timeout=5000,
+                keepalives_idle=2,
+                keepalives_interval=1,
             )
             jobs = queue.rpop("jobs", 100) or []
             with database, database.cursor() as cursor:
