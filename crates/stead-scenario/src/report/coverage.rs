@@ -4,6 +4,7 @@ use super::{Report, RunReport};
 use crate::{
     Experiment, Scenario,
     checks::{Verdict, counted},
+    file::Kind,
     history::History,
     schedule::{Coverage, Schedule},
 };
@@ -36,7 +37,12 @@ impl Report {
             }
         }
         let kinds: Vec<&str> = planned.kinds.difference(&occurred.kinds).copied().collect();
-        if !kinds.is_empty() {
+        // Nobody has asked the default test of a compose file for a kind, and more seeds may not reach its moment either.
+        let is_default = !self.not_checked.is_empty() && random.kinds == [Kind::Mix];
+        if !kinds.is_empty() && is_default && !occurred.kinds.is_empty() {
+            self.not_checked
+                .push(format!("faults of the kind {}, because none occurred", kinds.join(" or ")));
+        } else if !kinds.is_empty() {
             self.problems
                 .push(format!("no fault of the kind {} occurred; run more seeds", kinds.join(" or ")));
         }
