@@ -11,7 +11,7 @@ use crate::{
 use std::collections::BTreeMap;
 use stead_incus::{Client, Error, Feature, requests::disks::Disk, types::Instance};
 use stead_instance::{
-    unit::point,
+    unit::{dataset, point},
     volume_path,
     volumes::{Volumes, has_directories},
 };
@@ -55,7 +55,7 @@ pub async fn measure(
     Ok(total)
 }
 
-/// Returns the bytes that a disk uses. The engine's figure serves for pools without directories, and omits snapshots.
+/// Returns the bytes that a disk uses. The engine's figure serves for other drivers, and omits snapshots.
 pub(crate) async fn of_disk(
     volumes: Volumes<'_>,
     disk: &Disk,
@@ -66,6 +66,14 @@ pub(crate) async fn of_disk(
         && let Ok(Some(kib)) = host.disk_usage_kib(disk, with_snapshots).await
     {
         return Ok(Some(kib << 10));
+    }
+    // Incus 6.0 reports the usage of a custom volume only on the member that receives the request.
+    if disk.driver == "zfs"
+        && let Ok(host) = volumes.host(&disk.member).await
+        && let Ok(Some(bytes)) =
+            host.dataset_usage(disk, &dataset(volumes.client, disk).await?, with_snapshots).await
+    {
+        return Ok(Some(bytes));
     }
     volume_usage(volumes.client, &disk.pool, &disk.project, (disk.volume_type(), &disk.name), &disk.member)
         .await

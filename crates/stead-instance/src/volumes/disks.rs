@@ -213,6 +213,23 @@ if [ -e "$1" ]; then rm -f "$1/backup.yaml"; rmdir "$1" || exit; fi; btrfs subvo
         Ok(output.split_whitespace().map(|number| number.parse::<u64>().ok()).product())
     }
 
+    /// Returns the bytes that a copy of a ZFS disk transfers. `dataset` is that of its pool.
+    pub async fn dataset_usage(
+        &self,
+        disk: &Disk,
+        dataset: &str,
+        with_snapshots: bool,
+    ) -> Result<Option<u64>, VolumeError> {
+        let VolumePath { kind, name, .. } = self.path_of(disk);
+        let arguments = [
+            if with_snapshots { "logicalused" } else { "logicalreferenced" },
+            &format!("{dataset}/{kind}/{name}"),
+        ];
+        let script = r#"zfs list -Hp -o "$1" "$2" "$2.block" 2>/dev/null; true"#;
+        let output = self.script("measure a volume", script, &arguments).await?;
+        Ok(output.lines().filter_map(|bytes| bytes.parse::<u64>().ok()).reduce(u64::saturating_add))
+    }
+
     /// Returns the space in KiB that a disk's files take. Recovery points never count.
     pub async fn disk_usage_kib(
         &self,

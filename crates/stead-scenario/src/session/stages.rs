@@ -96,7 +96,7 @@ impl Session<'_> {
                 (self.progress)(&format!("warning: {problem}"));
                 report.problems.push(problem);
             }
-            None => self.remember(Stage::Survey, &survey)?,
+            None => _ = self.remember(Stage::Survey, &survey)?,
         }
         Ok(survey)
     }
