@@ -8,6 +8,9 @@ use stead_core::text::one_line;
 
 /// The most operations that a finding shows.
 pub(super) const MAX_EVIDENCE: usize = 10;
+/// A service is in a crash loop if it has failed this often since the faults, most recently within this time of the end.
+const LOOPING_EXITS: usize = 3;
+const LOOPING_PAUSE_US: u64 = 60_000_000;
 /// The start of a log line in a summary.
 pub(super) const QUOTE: &str = "  | ";
 
@@ -128,7 +131,15 @@ impl Judgement {
     /// Like [`Self::unless_overloaded`], but load does not explain a service that exits at each start.
     pub fn unless_slow_to_start(self, history: &History, holds_without_overload: bool) -> Self {
         let mut stuck = history.services.iter().flat_map(|services| &services.stuck);
-        self.unless_overloaded(holds_without_overload && !stuck.any(Stuck::has_exited))
+        // Under load, such a service can run long enough to count as started.
+        let exits = history.services.iter().flat_map(|services| &services.exits);
+        let late =
+            Vec::from_iter(exits.filter(|exit| exit.time_us > history.healed_us && exit.status != "exit 0"));
+        let is_looping = late.last().is_some_and(|last| {
+            let own = late.iter().filter(|exit| (&exit.node, &exit.service) == (&last.node, &last.service));
+            own.count() >= LOOPING_EXITS && last.time_us + LOOPING_PAUSE_US >= history.stopped_us
+        });
+        self.unless_overloaded(holds_without_overload && !is_looping && !stuck.any(Stuck::has_exited))
     }
 
     /// Withdraws a failure that was not seen before [`History::void_since_us`].
