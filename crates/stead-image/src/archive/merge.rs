@@ -430,6 +430,11 @@ impl Merged {
         &self.warnings
     }
 
+    /// Returns the latest time of an entry that has one.
+    pub fn newest_time(&self) -> Option<u64> {
+        self.inodes.iter().filter_map(|inode| inode.entry.mtime).max().map(u64::from)
+    }
+
     /// Returns the number of entries and the total size of their contents.
     pub fn summary(&self) -> tarball::Summary {
         let inodes: BTreeSet<usize> = self.names.values().copied().collect();

@@ -31,8 +31,8 @@ const ZSTD_LEVEL: &str = "3";
 pub enum Packing {
     /// zstd, for the layers of a root filesystem.
     Zstd,
-    /// The same, and the entries keep their own times.
-    ZstdWithTimes,
+    /// The same, and the entries keep their own times. The root directory gets the newest of them.
+    ZstdWithTimes { newest: u64 },
     /// No compression, for files that are already compressed. GRUB can read an uncompressed squashfs, but not one that
     /// uses zstd.
     Uncompressed,
@@ -41,7 +41,7 @@ pub enum Packing {
 impl Packing {
     fn arguments(self) -> &'static [&'static str] {
         match self {
-            Self::Zstd | Self::ZstdWithTimes => &["-comp", "zstd", "-Xcompression-level", ZSTD_LEVEL],
+            Self::Zstd | Self::ZstdWithTimes { .. } => &["-comp", "zstd", "-Xcompression-level", ZSTD_LEVEL],
             // Nothing is compressed, but the superblock must still name a compressor that GRUB supports.
             Self::Uncompressed => {
                 &["-comp", "gzip", "-noI", "-noId", "-noD", "-noF", "-noX", "-no-fragments", "-b", "1M"]
@@ -55,10 +55,6 @@ pub fn invocation(out: &Path, packing: Packing) -> Program {
     let epoch = EPOCH.to_string();
     let args = ["-".into(), out.as_os_str().to_owned(), "-tar".into(), "-noappend".into()];
     let others: Vec<OsString> = vec![
-        if matches!(packing, Packing::ZstdWithTimes) { "-root-time" } else { "-all-time" }.into(),
-        epoch.clone().into(),
-        "-mkfs-time".into(),
-        epoch.into(),
         // The tar does not describe the root directory.
         "-root-mode".into(),
         "0755".into(),
@@ -72,7 +68,13 @@ pub fn invocation(out: &Path, packing: Packing) -> Program {
         "-no-progress".into(),
         "-quiet".into(),
     ];
-    mksquashfs().args(args).args(packing.arguments().iter().copied()).args(others)
+    let program = mksquashfs().args(args).args(packing.arguments().iter().copied());
+    match packing {
+        // Version 4.5 ignores `-root-time` for a tar. This variable lowers all later times.
+        Packing::ZstdWithTimes { newest } => program.env("SOURCE_DATE_EPOCH", newest.to_string()),
+        Packing::Zstd | Packing::Uncompressed => program.args(["-all-time", &epoch, "-mkfs-time", &epoch]),
+    }
+    .args(others)
 }
 
 /// Returns the mksquashfs command without arguments.

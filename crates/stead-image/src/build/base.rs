@@ -130,9 +130,9 @@ impl Builder<'_> {
                 put(&mut &status[..])
             };
         let artifact = if self.job.recipe.kind == RecipeKind::Node {
-            let is_container = matches!(self.job.recipe.base, Base::Oci(_));
+            let newest = merged.newest_time().map(|newest| newest.max(squashfs::EPOCH));
             let packing =
-                if is_container { squashfs::Packing::ZstdWithTimes } else { squashfs::Packing::Zstd };
+                newest.map_or(squashfs::Packing::Zstd, |newest| squashfs::Packing::ZstdWithTimes { newest });
             squashfs::pack_as(packing, self.store, scratch, "base", |sink| {
                 merged.write(sources, &mut |entry, data| {
                     secrets::inspect(entry, data, &mut warnings, &mut |entry, data| {

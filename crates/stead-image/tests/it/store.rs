@@ -891,6 +891,8 @@ fn docker_archives_are_bases() {
     let base = store.blob(&archive);
     assert_eq!(listing(&base).len(), 3, "{:?}", listing(&base));
     assert_eq!((cat(&base, "b"), cat(&base, "c")), ("2".into(), "3".into()));
+    // No time of the build may be in the image.
+    std::thread::sleep(std::time::Duration::from_millis(1100));
     assert_eq!(with("{path: saved, ref: \"a/b:1\"}").unwrap().manifest.layers[0].artifact.digest, archive);
     fs::write(dir.join("upper.tar"), tar_of(&[("c", "4")])).unwrap();
     let e = with("saved.tar").unwrap_err();
