@@ -3,7 +3,7 @@
 use super::evidence::{Evidence, Missing};
 use crate::history::{History, Operation, Stuck};
 use serde::Serialize;
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 use stead_core::text::one_line;
 
 /// The most operations that a finding shows.
@@ -131,15 +131,8 @@ impl Judgement {
     /// Like [`Self::unless_overloaded`], but load does not explain a service that exits at each start.
     pub fn unless_slow_to_start(self, history: &History, holds_without_overload: bool) -> Self {
         let mut stuck = history.services.iter().flat_map(|services| &services.stuck);
-        // Under load, such a service can run long enough to count as started.
-        let exits = history.services.iter().flat_map(|services| &services.exits);
-        let late =
-            Vec::from_iter(exits.filter(|exit| exit.time_us > history.healed_us && exit.status != "exit 0"));
-        let is_looping = late.last().is_some_and(|last| {
-            let own = late.iter().filter(|exit| (&exit.node, &exit.service) == (&last.node, &last.service));
-            own.count() >= LOOPING_EXITS && last.time_us + LOOPING_PAUSE_US >= history.stopped_us
-        });
-        self.unless_overloaded(holds_without_overload && !is_looping && !stuck.any(Stuck::has_exited))
+        let keeps_exiting = stuck.any(Stuck::has_exited) || has_crash_loop(history);
+        self.unless_overloaded(holds_without_overload && !keeps_exiting)
     }
 
     /// Withdraws a failure that was not seen before [`History::void_since_us`].
@@ -175,4 +168,16 @@ impl fmt::Display for Verdict {
             Self::Failed => "failed",
         })
     }
+}
+
+/// Under load, a service in a crash loop can run long enough to count as started.
+fn has_crash_loop(history: &History) -> bool {
+    let mut failures: BTreeMap<(&str, &str), Vec<u64>> = BTreeMap::new();
+    for exit in history.services.iter().flat_map(|services| &services.exits) {
+        if exit.time_us > history.healed_us && exit.status != "exit 0" {
+            failures.entry((&exit.node, &exit.service)).or_default().push(exit.time_us);
+        }
+    }
+    let is_recent = |time_us: &u64| time_us + LOOPING_PAUSE_US >= history.stopped_us;
+    failures.values().any(|times_us| times_us.len() >= LOOPING_EXITS && times_us.iter().any(is_recent))
 }
