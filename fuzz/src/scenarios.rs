@@ -35,14 +35,19 @@ pub fn scenario_history(data: &[u8]) {
         let mut recorder = Recorder::new(History::new(1, vec![String::new()]));
         data.split(|byte| *byte == b'\n').for_each(|line| drop(recorder.record_line(0, 0, line)));
         let history = History { start_us: Some(0), stopped_us: data.len() as u64, ..recorder.history };
-        let again = History::from_lines("f", &history.to_lines()).expect("a written history can be read");
+        let mut text = Vec::new();
+        history.write_lines(&mut text).expect("memory can be written");
+        let again =
+            History::from_lines("f", &String::from_utf8_lossy(&text)).expect("a written history can be read");
         assert_eq!(again.operations.len(), history.operations.len());
         history
     });
     AssertionLog::default().add_file("f", &String::from_utf8_lossy(data), str::to_owned);
     let scenario = Scenario::from_yaml("f", CHECKS).expect("the scenario is valid");
     assert!(!RunReport::new(&history, checks::judge(&scenario, &history)).findings.is_empty());
-    assert!(history.to_edn().lines().count() >= history.operations.len());
+    let mut edn = Vec::new();
+    history.write_edn(&mut edn).expect("memory can be written");
+    assert!(edn.split(|byte| *byte == b'\n').count() >= history.operations.len());
 }
 
 /// A directory whose only file, `own.env`, has the same text as the compose file.

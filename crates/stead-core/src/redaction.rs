@@ -3,8 +3,14 @@
 //! Two methods are combined. Known secrets, such as the values in a cluster file's `environment`, are replaced wherever
 //! they occur. Unknown secrets are recognised by their form or by the word in front of them.
 
+use aho_corasick::AhoCorasick;
+use memchr::memmem;
 use serde_json::Value;
-use std::{collections::BTreeSet, mem, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::LazyLock,
+};
 
 const REDACTED: &str = "[redacted]";
 /// What [`crate::text::excerpt`] puts in place of the middle of a text.
@@ -16,6 +22,8 @@ const MIN_KNOWN_BYTES: usize = 6;
 const MIN_SECRET_BYTES: usize = 4;
 /// The shortest run of base64 characters that is treated as a key.
 const MIN_BASE64_BYTES: usize = 40;
+/// The shortest word that is treated as a token.
+const MIN_TOKEN_BYTES: usize = 16;
 /// A setting whose name ends in one of these has a secret value.
 const SECRET_NAMES: [&str; 13] = [
     "requirepass",
@@ -37,8 +45,10 @@ const OPAQUE_KEYS: [&str; 5] = ["environment", "user.", "cloud-init.", "environm
 
 #[derive(Debug, Clone, Default)]
 pub struct Redactor {
-    /// The known secrets, grouped by their first two bytes, the longest first.
-    index: Vec<Vec<Known>>,
+    /// The known secrets, grouped by a hash of their first bytes, the longest first.
+    index: BTreeMap<usize, Vec<Known>>,
+    /// Whether each group exists. This rules out most positions of a text quickly.
+    has_group: Vec<bool>,
     count: usize,
     public: BTreeSet<String>,
 }
@@ -130,11 +140,12 @@ impl Redactor {
             if is_ordinary {
                 continue;
             }
-            self.index.resize(1 << 16, Vec::new());
+            self.has_group.resize(1 << u16::BITS, false);
             // Structured logs have a secret as a JSON string.
             let quoted = Value::from(line).to_string();
             for text in [line, &quoted[1..quoted.len() - 1]] {
-                let group = &mut self.index[bucket(text.as_bytes())];
+                self.has_group[bucket(text.as_bytes())] = true;
+                let group = self.index.entry(bucket(text.as_bytes())).or_default();
                 if let Some(known) = group.iter_mut().find(|known| known.text == text) {
                     known.is_certain |= is_certain;
                     continue;
@@ -192,26 +203,25 @@ impl Redactor {
 
     /// Applies [`Self::text`] to every string of a JSON value, which keeps the document valid.
     pub fn json(&self, value: &mut Value) {
-        map_strings(value, false, &|text| self.text(text));
+        map_strings(value, &|text| self.text(text));
     }
 
     /// Applies [`Self::message`] to every string of a JSON value.
     pub fn messages(&self, value: &mut Value) {
-        map_strings(value, false, &|text| self.message(text));
+        map_strings(value, &|text| self.message(text));
     }
 
-    /// Replaces each known secret in a workload's data with its own number, so that different values stay different.
-    pub fn data(&self, value: &mut Value) {
-        map_strings(value, true, &|text| {
-            let (mut redacted, mut done) = (String::new(), 0);
-            for (at, known) in self.occurrences(text).filter(|(_, known)| known.is_certain) {
-                if at >= done {
-                    redacted += &format!("{}[redacted {}]", &text[done..at], known.number);
-                    done = at + known.text.len();
-                }
+    /// Replaces each known secret in a workload's data with its own number, so that different values stay different. Returns
+    /// `None` if there is none.
+    pub fn data(&self, text: &str) -> Option<String> {
+        let (mut redacted, mut done) = (String::new(), 0);
+        for (at, known) in self.occurrences(text).filter(|(_, known)| known.is_certain) {
+            if at >= done {
+                redacted += &format!("{}[redacted {}]", &text[done..at], known.number);
+                done = at + known.text.len();
             }
-            redacted + &text[done..]
-        });
+        }
+        (done > 0).then(|| redacted + &text[done..])
     }
 
     /// Redacts what a program has printed. The number of lines stays the same.
@@ -228,8 +238,8 @@ impl Redactor {
         let mut ranges = suspicious(text);
         let found = self.occurrences(text).filter(|(_, known)| is_selected(known));
         ranges.extend(found.map(|(at, known)| at..at + known.text.len()));
-        for (at, _) in text.match_indices(CUT) {
-            for known in self.index.iter().flatten().filter(|known| is_selected(known)) {
+        for at in memmem::find_iter(text.as_bytes(), CUT) {
+            for known in self.index.values().flatten().filter(|known| is_selected(known)) {
                 ranges.extend(parts_around(text, at..at + CUT.len(), &known.text));
             }
         }
@@ -251,28 +261,24 @@ impl Redactor {
     /// Returns the known secrets with their positions, in order. They may overlap.
     fn occurrences<'a>(&'a self, text: &'a str) -> impl Iterator<Item = (usize, &'a Known)> {
         let bytes = text.as_bytes();
-        let end = if self.index.is_empty() { 0 } else { bytes.len().saturating_sub(1) };
-        (0..end).filter(|at| !self.index[bucket(&bytes[*at..])].is_empty()).flat_map(move |at| {
+        let searched = if self.index.is_empty() { &[] } else { bytes };
+        let starts = searched.array_windows::<MIN_SECRET_BYTES>().enumerate();
+        starts.filter(|(_, start)| self.has_group[bucket(*start)]).flat_map(move |(at, start)| {
             let is_here = move |known: &&Known| {
                 bytes[at..].starts_with(known.text.as_bytes())
                     && (known.text.len() >= MIN_KNOWN_BYTES
                         || is_whole_word(bytes, at..at + known.text.len()))
             };
-            self.index[bucket(&bytes[at..])].iter().filter(is_here).map(move |known| (at, known))
+            self.index[&bucket(start)].iter().filter(is_here).map(move |known| (at, known))
         })
     }
 }
 
-fn map_strings(value: &mut Value, with_keys: bool, change: &dyn Fn(&str) -> String) {
+fn map_strings(value: &mut Value, change: &dyn Fn(&str) -> String) {
     match value {
         Value::String(text) => *text = change(text),
-        Value::Array(items) => items.iter_mut().for_each(|item| map_strings(item, with_keys, change)),
-        Value::Object(map) => {
-            if with_keys {
-                *map = mem::take(map).into_iter().map(|(key, item)| (change(&key), item)).collect();
-            }
-            map.values_mut().for_each(|item| map_strings(item, with_keys, change));
-        }
+        Value::Array(items) => items.iter_mut().for_each(|item| map_strings(item, change)),
+        Value::Object(map) => map.values_mut().for_each(|item| map_strings(item, change)),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
@@ -293,8 +299,10 @@ fn parts_around(text: &str, cut: Range<usize>, secret: &str) -> impl Iterator<It
     start.map(|n| cut.start - n..cut.start).into_iter().chain(end.map(|n| cut.end..cut.end + n))
 }
 
+/// Hashes the first bytes to 16 bits.
 fn bucket(bytes: &[u8]) -> usize {
-    usize::from(bytes[0]) << 8 | usize::from(bytes[1])
+    let start = bytes.first_chunk::<MIN_SECRET_BYTES>().expect("shorter secrets are not registered");
+    (u32::from_le_bytes(*start).wrapping_mul(0x9e37_79b1) >> u16::BITS) as usize
 }
 
 fn is_secret_name(name: &str) -> bool {
@@ -307,13 +315,13 @@ fn is_secret_name(name: &str) -> bool {
 
 /// Returns the parts of `text` that look like secrets. The ranges may overlap.
 fn suspicious(text: &str) -> Vec<Range<usize>> {
-    let mut found = Vec::new();
-    for word in runs(text, |b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.')) {
+    // JSON Web Tokens and the engines' join tokens are JSON in base64.
+    let mut found = Vec::from_iter(long_runs(text, MIN_TOKEN_BYTES, is_word_part).filter(|word| {
+        let word = &text[word.clone()];
+        word.starts_with("eyJ") || is_bootstrap_token(word.trim_end_matches('.'))
+    }));
+    for word in announcing_words(text) {
         let (name, rest) = (&text[word.clone()], &text[word.end..]);
-        // JSON Web Tokens and the engines' join tokens are JSON in base64.
-        if (name.starts_with("eyJ") && name.len() >= 16) || is_bootstrap_token(name.trim_end_matches('.')) {
-            found.push(word.clone());
-        }
         let value = if rest.starts_with("://") {
             url_credentials(rest)
         } else if name == "Bearer"
@@ -326,15 +334,13 @@ fn suspicious(text: &str) -> Vec<Range<usize>> {
         found.extend(value.map(|value| word.end + value.start..word.end + value.end));
     }
     // Hexadecimal digests and paths have few capital letters. Random base64 has about 40%.
-    let base64 = runs(text, |b| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'/'));
+    let base64 = long_runs(text, MIN_BASE64_BYTES, |b| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'/'));
     found.extend(base64.filter(|run| {
         let count = |is: fn(&u8) -> bool| text.as_bytes()[run.clone()].iter().filter(|b| is(b)).count();
-        run.len() >= MIN_BASE64_BYTES
-            && count(u8::is_ascii_uppercase) * 4 >= run.len()
-            && count(u8::is_ascii_digit) > 0
+        count(u8::is_ascii_uppercase) * 4 >= run.len() && count(u8::is_ascii_digit) > 0
     }));
-    let mut markers =
-        text.match_indices("PRIVATE KEY-----").map(|(at, marker)| (at, at + marker.len())).peekable();
+    let marker = "PRIVATE KEY-----";
+    let mut markers = memmem::find_iter(text.as_bytes(), marker).map(|at| (at, at + marker.len())).peekable();
     while let Some((at, end)) = markers.next() {
         let is_begin = text[..at].rsplit("-----").next().is_some_and(|label| label.starts_with("BEGIN"));
         if is_begin {
@@ -344,18 +350,41 @@ fn suspicious(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// Returns the maximal runs of bytes that satisfy `is_part`, which must accept only ASCII.
-fn runs(text: &str, is_part: fn(u8) -> bool) -> impl Iterator<Item = Range<usize>> {
+fn is_word_part(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.')
+}
+
+/// Returns the words that a secret may follow: the schemes of URLs, and those that end like a secret name or like `Bearer`.
+fn announcing_words(text: &str) -> Vec<Range<usize>> {
+    const SCHEME_END: &str = "://";
+    // The search is several times slower if it ignores case by itself.
+    static ENDS: LazyLock<AhoCorasick> = LazyLock::new(|| {
+        AhoCorasick::new(SECRET_NAMES.into_iter().chain(["bearer", SCHEME_END]))
+            .expect("the patterns are few")
+    });
+    let (lower, bytes) = (text.to_ascii_lowercase(), text.as_bytes());
+    let word = |found: aho_corasick::Match| {
+        let end = if &lower[found.range()] == SCHEME_END { found.start() } else { found.end() };
+        if bytes.get(end).is_some_and(|next| is_word_part(*next)) {
+            return None;
+        }
+        let length = bytes[..end].iter().rev().take_while(|byte| is_word_part(**byte)).count();
+        (length > 0).then_some(end - length..end)
+    };
+    ENDS.find_overlapping_iter(&lower).filter_map(word).collect()
+}
+
+/// Returns the maximal runs of at least `length` bytes that satisfy `is_part`, which must accept only ASCII. It looks at few of the
+/// other bytes.
+fn long_runs(text: &str, length: usize, is_part: impl Fn(u8) -> bool) -> impl Iterator<Item = Range<usize>> {
     let (bytes, mut at) = (text.as_bytes(), 0);
     std::iter::from_fn(move || {
-        while at < bytes.len() && !is_part(bytes[at]) {
-            at += 1;
+        while let Some(gap) = bytes.get(at..at + length)?.iter().rposition(|byte| !is_part(*byte)) {
+            at += gap + 1;
         }
         let start = at;
-        while at < bytes.len() && is_part(bytes[at]) {
-            at += 1;
-        }
-        (at > start).then_some(start..at)
+        at += bytes[at..].iter().take_while(|byte| is_part(**byte)).count();
+        Some(start..at)
     })
 }
 
@@ -460,6 +489,13 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn long_runs_are_those_of_a_plain_split(text in "[ab é]{0,40}", length in 1..6usize) {
+            let found = long_runs(&text, length, |byte| byte.is_ascii_lowercase()).map(|run| &text[run]);
+            let expected = text.split([' ', 'é']).filter(|run| run.len() >= length);
+            prop_assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
+        }
 
         #[test]
         fn a_known_secret_never_survives(

@@ -72,3 +72,10 @@ pub fn history(events: &str) -> History {
     }
     History { start_us: Some(0), stopped_us: now_us, ..recorder.history }
 }
+
+/// Returns the text of a history's file.
+pub fn stored(history: &History) -> String {
+    let mut bytes = Vec::new();
+    history.write_lines(&mut bytes).unwrap();
+    String::from_utf8(bytes).unwrap()
+}

@@ -13,7 +13,6 @@ mod experiment;
 pub mod file;
 #[cfg(test)]
 mod fixtures;
-pub mod history;
 mod logs;
 mod output;
 pub mod report;
@@ -26,3 +25,4 @@ pub use error::ScenarioError;
 pub use experiment::{Cause, Experiment, KnownPoint};
 pub use file::Scenario;
 pub use output::OutputDir;
+pub use stead_history as history;

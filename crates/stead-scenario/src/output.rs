@@ -3,6 +3,7 @@
 use crate::{ScenarioError, report::Report};
 use std::{
     fs, io,
+    io::Write,
     path::{Component, Path, PathBuf},
     time::Duration,
 };
@@ -103,7 +104,7 @@ impl OutputDir {
         if let Some(text) =
             fs::read_to_string(self.path.join(SMALLEST)).ok().as_deref().and_then(one_level_down)
         {
-            replace_file(&partial.join(SMALLEST), &text)?;
+            replace_file(&partial.join(SMALLEST), |file| file.write_all(text.as_bytes()))?;
             fs::remove_file(self.path.join(SMALLEST))?;
         }
         for path in self.runs()?.into_iter().chain(TEST_FILES.map(|name| self.path.join(name))) {
@@ -158,6 +159,17 @@ impl OutputDir {
         self.write(self.file(directory, name), text)
     }
 
+    /// Like [`Self::write_run`], for a file that is too large to build in memory.
+    pub(crate) fn stream_run(
+        &self,
+        directory: RunDir,
+        name: &str,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), ScenarioError> {
+        let path = self.file(directory, name);
+        replace_file(&path, write).map_err(|source| ScenarioError::Write { path, source })
+    }
+
     /// Returns the start of the names of the clusters and the snapshot. It is the same for each test in this directory, so
     /// that the next one removes what a killed one has left.
     pub(crate) fn prefix(&self) -> String {
@@ -167,7 +179,8 @@ impl OutputDir {
 
     pub(crate) fn write(&self, name: impl AsRef<Path>, text: &str) -> Result<(), ScenarioError> {
         let path = self.path.join(name);
-        replace_file(&path, text).map_err(|source| ScenarioError::Write { path, source })
+        replace_file(&path, |file| file.write_all(text.as_bytes()))
+            .map_err(|source| ScenarioError::Write { path, source })
     }
 
     pub fn page(&self) -> PathBuf {
@@ -228,12 +241,13 @@ fn remove_run_directories(parent: &Path, is_selected: impl Fn(&str) -> bool) -> 
 }
 
 /// Writes atomically. A history is written twice, and a kill during the second time must not destroy the first.
-fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+fn replace_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
     }
     let partial = path.with_extension("partial");
-    fs::write(&partial, text)?;
+    let mut file = io::BufWriter::with_capacity(64 << 10, fs::File::create(&partial)?);
+    write(&mut file).and_then(|()| file.flush())?;
     fs::rename(&partial, path)
 }
 

@@ -23,7 +23,10 @@ const AREAS: [(&[&str], &[&str]); 14] = [
     (&["one"], &["stead-one/", "stead-incus/"]),
     (&["pod", "chart"], &["stead-pod/", "stead/src/commands/pod/"]),
     (&["provision"], &["stead-provision/", "stead-fleet/"]),
-    (&["scenarios"], &["stead-scenario/", "stead-cluster/", "stead-faults/", "stead-operations/"]),
+    (
+        &["scenarios"],
+        &["stead-scenario/", "stead-history/", "stead-cluster/", "stead-faults/", "stead-operations/"],
+    ),
     (
         &["kubernetes"],
         &["stead-cluster/", "stead-faults/", "stead-operations/", "stead-node", "stead-init/", "stead-pod/"],

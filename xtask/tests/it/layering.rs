@@ -40,7 +40,16 @@ const GROUPS: &[Group] = &[
     },
     Group {
         name: "clusters",
-        crates: &["cluster-file", "metal", "cluster", "faults", "operations", "compose", "scenario"],
+        crates: &[
+            "cluster-file",
+            "metal",
+            "cluster",
+            "faults",
+            "operations",
+            "compose",
+            "history",
+            "scenario",
+        ],
         uses: &["shared", "existing clusters", "between host and node", "image", "network", "machine"],
     },
     Group {

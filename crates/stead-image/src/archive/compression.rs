@@ -102,7 +102,7 @@ pub fn decompressed(mut reader: impl Read + 'static) -> io::Result<Box<dyn Read>
     let inner: Box<dyn Read> = match format {
         Compression::Plain => return Ok(Box::new(input)),
         Compression::Gzip => {
-            Box::new(Gzip { state: GzipState::Member(flate2::bufread::GzDecoder::new(input)) })
+            Box::new(Gzip { state: GzipState::Member(Box::new(flate2::bufread::GzDecoder::new(input))) })
         }
         Compression::Xz => {
             use liblzma::stream::{CONCATENATED, Stream, TELL_UNSUPPORTED_CHECK};
@@ -156,7 +156,7 @@ struct Gzip<R: BufRead> {
 }
 
 enum GzipState<R: BufRead> {
-    Member(flate2::bufread::GzDecoder<R>),
+    Member(Box<flate2::bufread::GzDecoder<R>>),
     Padding(R),
     /// The state at EOF, after an error, and briefly during transitions.
     Ended,
@@ -179,7 +179,7 @@ impl<R: BufRead> Read for Gzip<R> {
                     let next = rest.fill_buf()?.first().copied();
                     self.state = match next {
                         None => return Ok(0),
-                        Some(0x1f) => GzipState::Member(flate2::bufread::GzDecoder::new(rest)),
+                        Some(0x1f) => GzipState::Member(Box::new(flate2::bufread::GzDecoder::new(rest))),
                         Some(_) => GzipState::Padding(rest),
                     };
                 }

@@ -1,6 +1,7 @@
 //! Collects logs and diagnostics from a running node through its agent.
 
 use super::bundle::MAX_LOG_BYTES;
+use futures_util::{StreamExt as _, future::join_all, stream};
 use std::time::Duration;
 use stead_agent::Client;
 use stead_cluster::error::chain;
@@ -10,6 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// The timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const CONCURRENT_LOGS: usize = 2;
 /// The number of lines to request from a service's log.
 const LOG_LINES: u64 = 20_000;
 /// The limits for the log files of the engine, its instances and its pods, per node.
@@ -50,13 +52,16 @@ pub(super) async fn collect(
     deadline: Instant,
 ) -> Result<Vec<Item>, String> {
     let status = limited(deadline, agent.status()).await?;
-    let mut items = Vec::new();
-    for service in ["node"].into_iter().chain(status.services.iter().map(|service| service.name.as_str())) {
-        items.push((format!("services/{service}.log"), limited(deadline, log(agent, service)).await));
-    }
-    for (name, command) in COMMANDS.into_iter().chain(has_kernel.then_some(("kernel.log", &["dmesg"][..]))) {
-        items.push((name.to_owned(), run(agent, command, MAX_LOG_BYTES, deadline).await));
-    }
+    let services = ["node"].into_iter().chain(status.services.iter().map(|service| service.name.as_str()));
+    let logs = Vec::from_iter(services.map(async |service| {
+        (format!("services/{service}.log"), limited(deadline, log(agent, service)).await)
+    }));
+    let commands = COMMANDS.into_iter().chain(has_kernel.then_some(("kernel.log", &["dmesg"][..])));
+    let outputs = commands
+        .map(async |(name, command)| (name.to_owned(), run(agent, command, MAX_LOG_BYTES, deadline).await));
+    let (mut items, outputs): (Vec<Item>, _) =
+        tokio::join!(stream::iter(logs).buffered(CONCURRENT_LOGS).collect(), join_all(outputs));
+    items.extend(outputs);
     let listed =
         run(agent, &["sh", "-c", FIND_LOGS], MAX_LOG_BYTES, deadline).await.unwrap_or_else(|reason| {
             items.push(("engine and pod logs".to_owned(), Err(reason)));

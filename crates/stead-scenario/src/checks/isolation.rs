@@ -15,6 +15,7 @@ use adya::{
     Anomaly, Opts, Valid, Workload,
     history::{Id, Interner, Mop, Op, OpType, ReadValue, Scalar},
 };
+use ijson::{DestructuredRef, IValue};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 use stead_core::text::excerpt;
@@ -169,7 +170,7 @@ fn transactions<'a>(
     for operation in history
         .operations
         .iter()
-        .filter(|operation| operation.f == "txn" && workloads.contains(&operation.workload))
+        .filter(|operation| operation.f.as_str() == "txn" && workloads.contains(&operation.workload))
     {
         if transactions.first().is_some_and(|first| first.operation.workload != operation.workload) {
             return Err(
@@ -193,15 +194,15 @@ fn transactions<'a>(
     Ok(transactions)
 }
 
-fn parse_step(step: &Value, outcome: Outcome, names: &mut Interner) -> Option<Mop> {
+fn parse_step(step: &IValue, outcome: Outcome, names: &mut Interner) -> Option<Mop> {
     let [f, key, value] = step.as_array()?.as_slice() else { return None };
     let key = intern(key, names)?;
-    match (f.as_str()?, value) {
-        ("append", element) => Some(Mop::Append { key, value: intern(element, names)? }),
+    match (f.as_string()?.as_str(), value.destructure_ref()) {
+        ("append", _) => Some(Mop::Append { key, value: intern(value, names)? }),
         // Only a committed transaction has results.
         ("r", _) if outcome != Outcome::Ok => Some(Mop::Read { key, value: ReadValue::Nil }),
-        ("r", Value::Null) => Some(Mop::Read { key, value: ReadValue::List(Vec::new()) }),
-        ("r", Value::Array(elements)) => {
+        ("r", DestructuredRef::Null) => Some(Mop::Read { key, value: ReadValue::List(Vec::new()) }),
+        ("r", DestructuredRef::Array(elements)) => {
             let list = elements.iter().map(|element| intern(element, names)).collect::<Option<_>>()?;
             Some(Mop::Read { key, value: ReadValue::List(list) })
         }
@@ -210,11 +211,11 @@ fn parse_step(step: &Value, outcome: Outcome, names: &mut Interner) -> Option<Mo
 }
 
 /// Returns `None` unless the value is a string or an integer.
-fn intern(value: &Value, names: &mut Interner) -> Option<Id> {
-    let scalar = match value {
-        Value::String(text) => Scalar::Str(text.clone()),
-        Value::Number(number) if number.is_u64() && !number.is_i64() => Scalar::Str(format!("\0#{number}")),
-        _ => Scalar::Int(value.as_i64()?),
+fn intern(value: &IValue, names: &mut Interner) -> Option<Id> {
+    let scalar = match (value.as_string(), value.to_i64()) {
+        (Some(text), _) => Scalar::Str(text.to_string()),
+        (_, Some(number)) => Scalar::Int(number),
+        _ => Scalar::Str(format!("\0#{}", value.to_u64()?)),
     };
     Some(names.intern(scalar))
 }

@@ -10,7 +10,7 @@ use crate::{
     file::Checks,
     history::{History, Operation, Outcome, shown},
 };
-use serde_json::Value;
+use ijson::IValue;
 use std::collections::HashSet;
 
 struct NoLostWrites;
@@ -93,7 +93,7 @@ fn inconsistency(history: &History, key: &Key<'_>) -> Option<Judgement> {
 /// Finds two final reads of a register that differ, although no change can have taken effect between them.
 fn disagreement(history: &History, key: &Key<'_>) -> Option<Judgement> {
     let settled_us = key.acknowledged().filter_map(|change| change.end_us).max();
-    let in_doubt: HashSet<&Value> = key
+    let in_doubt: HashSet<&IValue> = key
         .changes()
         .filter(|change| change.outcome == Outcome::Info)
         .filter_map(Operation::written)
@@ -116,8 +116,8 @@ fn vanished_element(key: &Key<'_>) -> Option<Judgement> {
     by_end.sort_by_key(|read| read.end_us);
     let mut by_end = by_end.into_iter().peekable();
     // Each element with the first read that has found it, in that order.
-    let mut sightings: Vec<(&Value, &Operation)> = Vec::new();
-    let mut known: HashSet<&Value> = HashSet::new();
+    let mut sightings: Vec<(&IValue, &Operation)> = Vec::new();
+    let mut known: HashSet<&IValue> = HashSet::new();
     for read in reads {
         while let Some(earlier) = by_end.next_if(|earlier| earlier.end_us < Some(read.start_us)) {
             for element in elements(earlier) {
@@ -126,7 +126,7 @@ fn vanished_element(key: &Key<'_>) -> Option<Judgement> {
                 }
             }
         }
-        let present: HashSet<&Value> = elements(read).iter().collect();
+        let present: HashSet<&IValue> = elements(read).iter().collect();
         if let Some((element, earlier)) = sightings.iter().find(|(element, _)| !present.contains(element)) {
             let summary =
                 format!("a read lacks the element {}, which an earlier read has found", shown(element));
@@ -177,6 +177,6 @@ fn overwritten_unread(key: &Key<'_>) -> usize {
     if key.shape == Shape::Set {
         return 0;
     }
-    let seen: HashSet<&Value> = key.reads().map(|read| &read.value).collect();
+    let seen: HashSet<&IValue> = key.reads().map(|read| &read.value).collect();
     key.acknowledged().filter_map(Operation::written).filter(|value| !seen.contains(value)).count()
 }

@@ -79,9 +79,8 @@ fn is_hit(history: &History, fault: &InjectedFault, answers: &Times, errors: &Ti
     let Some(answer_us) = answers.last_until(fault.start_us) else { return false };
 
     // An old answer still counts if the client has only paused since, without an error or a hanging operation.
-    let next = history.operations.partition_point(|operation| operation.start_us <= answer_us);
-    let is_hanging =
-        history.operations.get(next).is_some_and(|next| next.start_us + STEADY_US < fault.start_us);
+    let next = history.operations.started_since(answer_us + 1).next();
+    let is_hanging = next.is_some_and(|next| next.start_us + STEADY_US < fault.start_us);
     let is_idle = errors.last_until(fault.start_us) < Some(answer_us) && !is_hanging;
     let is_current = answer_us + STEADY_US >= fault.start_us || is_idle;
 

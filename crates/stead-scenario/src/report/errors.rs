@@ -27,7 +27,7 @@ pub(super) fn count<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<
         let Some(time_us) = operation.error_us() else { continue };
         let text = operation.error.as_deref().unwrap_or(operation.outcome.name());
         let entry = counts.entry((&operation.f, without_long_numbers(text))).or_insert_with(|| ErrorCount {
-            f: operation.f.clone(),
+            f: operation.f.to_string(),
             error: excerpt(text, MAX_ERROR_BYTES),
             count: 0,
             first_us: time_us,

@@ -147,7 +147,7 @@ async fn await_readiness(shell: &Shell<'_>, journal: &Journal<'_>) -> bool {
 /// Returns whether a workload's process has started, but has had no answer yet.
 fn has_waiting_client(history: &History) -> bool {
     let mut clients: BTreeMap<(usize, u64), bool> = BTreeMap::new();
-    for operation in &history.operations {
+    for operation in history.operations.iter() {
         *clients.entry((operation.workload, operation.process)).or_default() |= operation.is_answered();
     }
     clients.values().any(|has_answer| !has_answer)

@@ -45,14 +45,14 @@ pub(super) async fn await_working(shell: &Shell<'_>, journal: &Journal<'_>, sinc
 }
 
 fn all_have_answers(history: &History, since_us: u64) -> bool {
-    let recent = history.started_since(since_us);
+    let recent = history.operations.started_since(since_us);
     (0..history.workloads.len()).all(|workload| {
-        recent.iter().any(|operation| operation.workload == workload && operation.is_answered())
+        recent.clone().any(|operation| operation.workload == workload && operation.is_answered())
     })
 }
 
 fn is_quiet(history: &History, since_us: u64, now_us: u64) -> bool {
-    let mut errors_us = history.started_since(since_us).iter().filter_map(Operation::error_us);
+    let mut errors_us = history.operations.started_since(since_us).filter_map(Operation::error_us);
     errors_us.all(|error_us| error_us + QUIET_US < now_us)
 }
 

@@ -13,7 +13,7 @@ use crate::{
     history::{Line, MAX_LINE_BYTES, RecordError},
 };
 use rustix::process::Signal;
-use std::{future::pending, pin::pin, time::Duration};
+use std::{future::pending, mem, pin::pin, time::Duration};
 use stead_agent::Event;
 use stead_core::text::excerpt;
 use stead_os::Tail;
@@ -151,7 +151,9 @@ struct ProgramOutput<'a> {
 
 impl ProgramOutput<'_> {
     fn add_stdout(&mut self, data: &[u8]) -> Result<(), WorkloadError> {
-        for part in data.split_inclusive(|byte| *byte == b'\n') {
+        let mut start = 0;
+        for end in memchr::memchr_iter(b'\n', data).map(|at| at + 1).chain([data.len()]) {
+            let part = &data[mem::replace(&mut start, end)..end];
             self.line.extend(part);
             if self.line.len() > MAX_LINE_BYTES {
                 return Err(WorkloadError::LineTooLong);
@@ -164,7 +166,7 @@ impl ProgramOutput<'_> {
     }
 
     fn end_line(&mut self) -> Result<(), WorkloadError> {
-        let line = std::mem::take(&mut self.line);
+        let mut line = mem::take(&mut self.line);
         match self.journal.record(self.workload, &line) {
             Ok(Line::Event) => {}
             Ok(Line::Output) => self.add_other(&line),
@@ -173,6 +175,8 @@ impl ProgramOutput<'_> {
                 return Err(WorkloadError::InvalidLine { error, line });
             }
         }
+        line.clear();
+        self.line = line;
         Ok(())
     }
 

@@ -230,8 +230,8 @@ impl Session<'_> {
         redactor: &Redactor,
     ) -> Result<(), ScenarioError> {
         secrets::redact_history(redactor, history);
-        self.output.write_run(directory, output::HISTORY, &history.to_lines())?;
-        self.output.write_run(directory, output::EDN, &history.to_edn())?;
+        self.output.stream_run(directory, output::HISTORY, |file| history.write_lines(file))?;
+        self.output.stream_run(directory, output::EDN, |file| history.write_edn(file))?;
         self.save_output(directory, journal, redactor)
     }
 

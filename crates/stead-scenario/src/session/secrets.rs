@@ -1,6 +1,8 @@
 //! Keeps secrets out of a test's results and progress. docs/guides/test-results.md lists what counts as one.
 
+use crate::history::Operation;
 use crate::{Experiment, Scenario, history::History, report::Report};
+use ijson::{DestructuredMut, DestructuredRef, IString, IValue};
 use serde::{Serialize, de::DeserializeOwned};
 use std::mem;
 use stead_core::{
@@ -26,11 +28,17 @@ pub(super) fn of(experiment: &Experiment) -> Redactor {
 
 /// Keys and values that differ still differ afterwards, so the checks give the same verdict.
 pub(super) fn redact_history(redactor: &Redactor, history: &mut History) {
-    for operation in &mut history.operations {
-        redactor.data(&mut operation.key);
-        redactor.data(&mut operation.value);
-        operation.extra.values_mut().for_each(|value| redactor.data(value));
-        operation.error = operation.error.as_deref().map(|error| redactor.text(error));
+    for index in 0..history.operations.len() {
+        // An operation is copied when it is changed, so one without secrets is only read.
+        let Operation { key, value, extra, error, .. } = &history.operations[index];
+        let has_secret =
+            [key, value].into_iter().chain(extra.values()).any(|data| has_secret(redactor, data));
+        let redacted_error = error.as_deref().map(|error| redactor.text(error));
+        if has_secret || redacted_error != *error {
+            let Operation { key, value, extra, error, .. } = &mut history.operations[index];
+            [key, value].into_iter().chain(extra.values_mut()).for_each(|data| redact_data(redactor, data));
+            *error = redacted_error;
+        }
     }
     let descriptions = history.faults.iter_mut().map(|fault| &mut fault.description);
     for text in history.workloads.iter_mut().chain(descriptions).chain(&mut history.missed) {
@@ -39,6 +47,30 @@ pub(super) fn redact_history(redactor: &Redactor, history: &mut History) {
     let stuck = history.services.iter_mut().flat_map(|services| &mut services.stuck);
     for text in history.problems.iter_mut().chain(stuck.map(|stuck| &mut stuck.reason)) {
         *text = redactor.text(text);
+    }
+}
+
+fn has_secret(redactor: &Redactor, data: &IValue) -> bool {
+    match data.destructure_ref() {
+        DestructuredRef::String(text) => redactor.data(text).is_some(),
+        DestructuredRef::Array(items) => items.iter().any(|item| has_secret(redactor, item)),
+        DestructuredRef::Object(map) => {
+            map.iter().any(|(key, item)| redactor.data(key).is_some() || has_secret(redactor, item))
+        }
+        _ => false,
+    }
+}
+
+fn redact_data(redactor: &Redactor, data: &mut IValue) {
+    let redacted = |text: IString| redactor.data(&text).map_or(text, IString::from);
+    match data.destructure_mut() {
+        DestructuredMut::String(text) => *text = redacted(mem::take(text)),
+        DestructuredMut::Array(items) => items.iter_mut().for_each(|item| redact_data(redactor, item)),
+        DestructuredMut::Object(map) => {
+            *map = mem::take(map).into_iter().map(|(key, item)| (redacted(key), item)).collect();
+            map.values_mut().for_each(|item| redact_data(redactor, item));
+        }
+        _ => {}
     }
 }
 
@@ -90,7 +122,7 @@ mod tests {
             (operation.value, operation.error) = (value.into(), Some(value.to_owned()));
         }
         redact_history(&of(&experiment(SCENARIO)), &mut history);
-        assert!(!history.to_lines().contains("marker"));
+        assert!(!format!("{history:?}").contains("marker"));
         assert_ne!(history.operations[0].value, history.operations[1].value);
     }
 

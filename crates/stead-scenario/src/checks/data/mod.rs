@@ -12,7 +12,7 @@ use super::{
     finding::Judgement,
 };
 use crate::history::{Action, History, Operation, Outcome, shown};
-use serde_json::Value;
+use ijson::IValue;
 use std::collections::{HashMap, HashSet};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,12 +49,12 @@ pub(super) struct Loss<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Phantom<'a> {
     pub read: &'a Operation,
-    pub value: &'a Value,
+    pub value: &'a IValue,
 }
 
 impl<'a> Keys<'a> {
     pub fn of(Subject { scenario, history, workloads, .. }: &Subject<'a>) -> Self {
-        let mut by_key: HashMap<&Value, Vec<&Operation>> = HashMap::new();
+        let mut by_key: HashMap<&IValue, Vec<&Operation>> = HashMap::new();
         for operation in history.operations.iter().filter(|operation| !scenario.is_probe(operation.workload))
         {
             let is_unknown = operation.action() == Action::Other;
@@ -185,7 +185,7 @@ impl<'a> Key<'a> {
 
     /// Returns the longest survival that each read or successful `cas` shows.
     fn survivals(&self) -> Vec<Survival> {
-        let sources: HashMap<&Value, _> =
+        let sources: HashMap<&IValue, _> =
             self.sources().into_iter().map(|(value, changes)| (value, settled(&changes))).collect();
         let mut survivals = Vec::new();
         for read in self.observations() {
@@ -203,8 +203,8 @@ impl<'a> Key<'a> {
     }
 
     /// Returns the changes that may have stored each value, sorted by their start.
-    pub fn sources(&self) -> HashMap<&'a Value, Vec<&'a Operation>> {
-        let mut sources: HashMap<&Value, Vec<&Operation>> = HashMap::new();
+    pub fn sources(&self) -> HashMap<&'a IValue, Vec<&'a Operation>> {
+        let mut sources: HashMap<&IValue, Vec<&Operation>> = HashMap::new();
         for change in self.changes() {
             if let Some(value) = change.written() {
                 sources.entry(value).or_default().push(change);
@@ -230,7 +230,7 @@ fn stored_us(settled: &[(u64, u64)], read: &Operation) -> Option<u64> {
 }
 
 /// Unlike [`Operation::written`], this includes operations that have failed.
-fn tries_to_store(operation: &Operation, value: &Value) -> bool {
+fn tries_to_store(operation: &Operation, value: &IValue) -> bool {
     match operation.action() {
         Action::Write(new) | Action::Add(new) | Action::Cas { new, .. } => new == value,
         Action::Read(_) | Action::MalformedCas | Action::Other => false,
@@ -252,7 +252,7 @@ fn phantom_cause(attempts: &[&Operation], moment_us: u64) -> &'static str {
 }
 
 /// Counts the changes that may have stored `value` by the end of `read`.
-fn possible_sources(sources: &HashMap<&Value, Vec<&Operation>>, value: &Value, read: &Operation) -> usize {
+fn possible_sources(sources: &HashMap<&IValue, Vec<&Operation>>, value: &IValue, read: &Operation) -> usize {
     let Some(changes) = sources.get(value) else { return 0 };
     changes.partition_point(|change| Some(change.start_us) <= read.end_us)
 }

@@ -2,7 +2,7 @@
 
 use super::{Key, Loss};
 use crate::history::Operation;
-use serde_json::Value;
+use ijson::IValue;
 use std::collections::HashMap;
 
 /// The time by which a value had been stored for the last time. `None` is the initial null, which precedes everything.
@@ -58,14 +58,14 @@ pub(super) fn losses<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> Vec<Loss<'a>
     losses
 }
 
-fn stored_by(sources: &HashMap<&Value, Vec<Source>>, read: &Operation) -> StoredBy {
+fn stored_by(sources: &HashMap<&IValue, Vec<Source>>, read: &Operation) -> StoredBy {
     let changes = sources.get(read.observed()?)?;
     let started = changes.partition_point(|source| Some(source.start_us) <= read.end_us);
     changes[..started].last().map(|source| source.stored_by_us)
 }
 
-fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a Value, Vec<Source>> {
-    let mut first_seen_us: HashMap<&Value, u64> = HashMap::new();
+fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a IValue, Vec<Source>> {
+    let mut first_seen_us: HashMap<&IValue, u64> = HashMap::new();
     for read in reads {
         let Some(value) = read.observed() else { continue };
         let end_us = read.end_us.unwrap_or(u64::MAX);

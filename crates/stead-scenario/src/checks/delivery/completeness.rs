@@ -8,7 +8,7 @@ use crate::{
     },
     history::{Operation, Outcome, shown},
 };
-use serde_json::Value;
+use ijson::IValue;
 use std::collections::{BTreeMap, HashMap};
 
 pub(super) fn require_deliveries(topic: &Topic<'_>) -> Result<(), Missing> {
@@ -80,6 +80,6 @@ fn is_of_run(topic: &Topic<'_>, send: &Operation) -> bool {
     send.end_us < Some(topic.history.stopped_us)
 }
 
-fn offsets<'a>(topic: &Topic<'a>) -> HashMap<&'a Value, i64> {
+fn offsets<'a>(topic: &Topic<'a>) -> HashMap<&'a IValue, i64> {
     topic.deliveries().filter_map(|(_, message)| Some((message.value, message.offset?))).collect()
 }

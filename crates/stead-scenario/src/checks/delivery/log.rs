@@ -5,14 +5,14 @@ use crate::{
     checks::{counted, finding::Judgement},
     history::{Operation, Outcome, shown},
 };
-use serde_json::Value;
+use ijson::IValue;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// An operation's claim that a message has an offset.
 #[derive(Clone, Copy)]
 struct Claim<'a> {
     offset: i64,
-    value: &'a Value,
+    value: &'a IValue,
     witness: &'a Operation,
 }
 
@@ -20,7 +20,7 @@ struct Claim<'a> {
 #[derive(Default)]
 struct Log<'a> {
     by_offset: BTreeMap<i64, Claim<'a>>,
-    by_value: HashMap<&'a Value, Claim<'a>>,
+    by_value: HashMap<&'a IValue, Claim<'a>>,
 }
 
 pub(super) fn violation(topic: &Topic<'_>) -> Option<Judgement> {
@@ -138,7 +138,7 @@ fn overtaking_send(topic: &Topic<'_>, log: &Log<'_>) -> Option<Judgement> {
 fn loss_at_end(topic: &Topic<'_>, log: &Log<'_>) -> Option<Judgement> {
     for poll in topic.polls.iter().filter(|poll| topic.is_final(poll.operation)) {
         let Some(from) = number(poll.operation, "from") else { continue };
-        let returned: HashSet<&Value> = poll.messages.iter().map(|message| message.value).collect();
+        let returned: HashSet<&IValue> = poll.messages.iter().map(|message| message.value).collect();
         let mut lost = topic.sends.clone();
         lost.retain(|send| must_return(log, poll.operation, from, send) && !returned.contains(&send.value));
         let Some(&first) = lost.first() else { continue };

@@ -13,7 +13,7 @@ use crate::{
     file::{Checks, Delivery},
     history::{History, Operation, Outcome, shown},
 };
-use serde_json::Value;
+use ijson::IValue;
 use std::collections::{HashMap, HashSet};
 
 struct DeliveryCheck {
@@ -26,7 +26,7 @@ struct Topic<'a> {
     /// Sorted by their start, as `polls` are.
     sends: Vec<&'a Operation>,
     polls: Vec<Poll<'a>>,
-    send_of: HashMap<&'a Value, &'a Operation>,
+    send_of: HashMap<&'a IValue, &'a Operation>,
 }
 
 struct Poll<'a> {
@@ -37,7 +37,7 @@ struct Poll<'a> {
 
 #[derive(Clone, Copy)]
 struct Message<'a> {
-    value: &'a Value,
+    value: &'a IValue,
     /// Only a log has offsets.
     offset: Option<i64>,
 }
@@ -114,7 +114,7 @@ impl DeliveryCheck {
 fn operations_by_key<'a>(
     Subject { scenario, history, workloads, .. }: &Subject<'a>,
 ) -> Vec<Vec<&'a Operation>> {
-    let mut by_key: HashMap<&Value, Vec<&Operation>> = HashMap::new();
+    let mut by_key: HashMap<&IValue, Vec<&Operation>> = HashMap::new();
     for operation in history.operations.iter().filter(|operation| !scenario.is_probe(operation.workload)) {
         by_key.entry(&operation.key).or_default().push(operation);
     }
@@ -134,8 +134,8 @@ fn is_send_or_poll(operation: &Operation) -> bool {
 }
 
 /// Returns `None` for an offset that is too large to have a successor.
-fn whole(value: &Value) -> Option<i64> {
-    value.as_i64().filter(|number| *number < i64::MAX)
+fn whole(value: &IValue) -> Option<i64> {
+    value.to_i64().filter(|number| *number < i64::MAX)
 }
 
 fn number(operation: &Operation, key: &str) -> Option<i64> {
@@ -186,7 +186,7 @@ impl<'a> Topic<'a> {
 
     /// Returns the acknowledged sends whose messages none of the selected polls has returned.
     fn undelivered(&self, is_selected: impl Fn(&Operation) -> bool) -> Vec<&'a Operation> {
-        let delivered: HashSet<&Value> = self
+        let delivered: HashSet<&IValue> = self
             .deliveries()
             .filter(|(poll, _)| is_selected(poll))
             .map(|(_, message)| message.value)
@@ -238,7 +238,7 @@ impl<'a> Poll<'a> {
 }
 
 impl<'a> Message<'a> {
-    fn parse(entry: &'a Value, guarantee: Delivery) -> Option<Self> {
+    fn parse(entry: &'a IValue, guarantee: Delivery) -> Option<Self> {
         match guarantee {
             Delivery::Ordered => {
                 let [offset, value] = entry.as_array()?.as_slice() else { return None };

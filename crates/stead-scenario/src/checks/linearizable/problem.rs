@@ -4,7 +4,7 @@ use crate::{
     checks::data::Key,
     history::{Action, Operation, Outcome},
 };
-use serde_json::Value;
+use ijson::IValue;
 use std::collections::HashMap;
 
 /// The number of a value.
@@ -71,14 +71,14 @@ impl<'a> Problem<'a> {
             Action::Read(_) => operation.outcome == Outcome::Ok && !operation.may_lag,
             _ => operation.outcome != Outcome::Fail || operation.is_refused_cas(),
         });
-        let mut states: HashMap<&Value, State> = HashMap::from([(&Value::Null, NULL)]);
+        let mut states: HashMap<&IValue, State> = HashMap::from([(&crate::history::NULL, NULL)]);
         for operation in operations.clone() {
             if let Action::Read(value) | Action::Cas { old: value, .. } = operation.action() {
                 let next = states.len() as State + UNOBSERVED;
                 states.entry(value).or_insert(next);
             }
         }
-        let state = |value: &Value| states.get(value).copied().unwrap_or(UNOBSERVED);
+        let state = |value: &IValue| states.get(value).copied().unwrap_or(UNOBSERVED);
 
         let mut problem = Self {
             required: Vec::new(),

@@ -8,7 +8,7 @@ use crate::{
     checks::{Verdict, judge},
     history::{History, InjectedFault, Operation, Outcome},
 };
-use serde_json::{Value, json};
+use ijson::{IValue, ijson};
 use std::collections::{BTreeMap, HashMap};
 use stead_spec::faults::Fault;
 
@@ -43,11 +43,11 @@ impl Random {
 
 /// Every state that each key has had. A lagging replica returns any of them.
 #[derive(Default)]
-struct Store(HashMap<Value, Vec<Value>>);
+struct Store(HashMap<IValue, Vec<IValue>>);
 
 impl Store {
     fn apply(&mut self, operation: &mut Operation, random: &mut Random) {
-        let states = self.0.entry(operation.key.clone()).or_insert_with(|| vec![Value::Null]);
+        let states = self.0.entry(operation.key.clone()).or_insert_with(|| vec![IValue::NULL]);
         let current = states.last().unwrap().clone();
         let is_mistake = random.one_in(14);
         let next = match operation.f.as_str() {
@@ -61,7 +61,7 @@ impl Store {
                 return;
             }
             "write" => operation.value.clone(),
-            "delete" => Value::Null,
+            "delete" => IValue::NULL,
             "add" => current.as_array().into_iter().flatten().chain([&operation.value]).cloned().collect(),
             "cas" if (operation.value[0] == current) != is_mistake => operation.value[1].clone(),
             "cas" if operation.outcome == Outcome::Ok => {
@@ -81,17 +81,17 @@ impl Store {
 
 fn history(random: &mut Random) -> History {
     let all_values = [
-        json!(null),
-        json!(1),
-        json!("1"),
-        json!(1.5),
-        json!(true),
-        json!([1]),
-        json!([]),
-        json!({"a": 1, "b": [null]}),
+        ijson!(null),
+        ijson!(1),
+        ijson!("1"),
+        ijson!(1.5),
+        ijson!(true),
+        ijson!([1]),
+        ijson!([]),
+        ijson!({"a": 1, "b": [null]}),
     ];
-    let values: Vec<Value> = (0..2 + random.below(4)).map(|_| random.pick(&all_values)).collect();
-    let keys: Vec<Value> = (0..1 + random.below(2)).map(|_| random.pick(&all_values)).collect();
+    let values: Vec<IValue> = (0..2 + random.below(4)).map(|_| random.pick(&all_values)).collect();
+    let keys: Vec<IValue> = (0..1 + random.below(2)).map(|_| random.pick(&all_values)).collect();
     let words: &[&str] = random.pick(&[
         &["read", "write"][..],
         &["read", "write", "cas", "cas", "delete"],
@@ -122,14 +122,14 @@ fn history(random: &mut Random) -> History {
             false => Outcome::Ok,
         };
         let value = match f {
-            "cas" if !random.one_in(60) => json!([random.pick(&values), random.pick(&values)]),
+            "cas" if !random.one_in(60) => ijson!([random.pick(&values), random.pick(&values)]),
             _ => random.pick(&values),
         };
         let latest = if outcome == Outcome::Info { end + 6 } else { end };
         let operation = Operation {
             workload: if random.one_in(20) { workloads - 1 } else { index % workloads },
             process,
-            f: f.to_owned(),
+            f: f.into(),
             key: keys[index].clone(),
             value,
             outcome,
@@ -168,7 +168,7 @@ fn history(random: &mut Random) -> History {
         healed_us,
         stopped_us: stop * TICK_US,
         faults: vec![fault],
-        operations,
+        operations: operations.into_iter().collect(),
         ..History::new(1, names)
     }
 }
@@ -198,7 +198,7 @@ fn the_checks_agree_with_their_definitions() {
                 "seed {seed}, {}: {}\n{}",
                 finding.check,
                 finding.summary,
-                history.to_lines()
+                crate::fixtures::stored(&history)
             );
             *counts.entry((check.to_owned(), expected)).or_default() += 1;
         }

@@ -5,7 +5,7 @@ use crate::{
     checks::Verdict,
     history::{History, Operation, Outcome},
 };
-use serde_json::Value;
+use ijson::IValue;
 use stead_spec::faults::Fault;
 
 const STEADY_US: u64 = 3_000_000;
@@ -19,7 +19,7 @@ fn is_ok(operation: &Operation) -> bool {
 }
 
 fn is_refused(operation: &Operation) -> bool {
-    operation.f == "cas" && operation.outcome == Outcome::Fail && operation.error.is_none()
+    operation.f.as_str() == "cas" && operation.outcome == Outcome::Fail && operation.error.is_none()
 }
 
 fn is_answered(operation: &Operation) -> bool {
@@ -30,24 +30,24 @@ fn is_change(operation: &Operation) -> bool {
     ["write", "delete", "cas", "add"].contains(&operation.f.as_str()) && operation.outcome != Outcome::Fail
 }
 
-fn stored(change: &Operation) -> &Value {
+fn stored(change: &Operation) -> &IValue {
     match change.f.as_str() {
-        "delete" => &Value::Null,
+        "delete" => &crate::history::NULL,
         "cas" => &change.value[1],
         _ => &change.value,
     }
 }
 
 /// Returns what a successful read or `cas` found.
-fn found(operation: &Operation) -> &Value {
-    if operation.f == "cas" { &operation.value[0] } else { &operation.value }
+fn found(operation: &Operation) -> &IValue {
+    if operation.f.as_str() == "cas" { &operation.value[0] } else { &operation.value }
 }
 
 fn is_final(read: &Operation, history: &History) -> bool {
     !read.may_lag && read.start_us >= history.stopped_us
 }
 
-fn list(value: &Value) -> Vec<&Value> {
+fn list(value: &IValue) -> Vec<&IValue> {
     value.as_array().into_iter().flatten().collect()
 }
 
@@ -59,11 +59,11 @@ impl<'a> Key<'a> {
     }
 
     fn is_set(&self) -> bool {
-        self.0.iter().any(|operation| operation.f == "add")
+        self.0.iter().any(|operation| operation.f.as_str() == "add")
     }
 
     fn reads(&self) -> Vec<&'a Operation> {
-        self.matching(|operation| operation.f == "read" && is_ok(operation))
+        self.matching(|operation| operation.f.as_str() == "read" && is_ok(operation))
     }
 
     fn observations(&self) -> Vec<&'a Operation> {
@@ -75,7 +75,7 @@ impl<'a> Key<'a> {
     }
 
     /// Returns the changes that store `value` and had started by the end of `read`.
-    fn sources(&self, value: &Value, read: &Operation) -> Vec<&'a Operation> {
+    fn sources(&self, value: &IValue, read: &Operation) -> Vec<&'a Operation> {
         self.matching(|change| is_change(change) && stored(change) == value && !precedes(read, change))
     }
 
@@ -89,7 +89,7 @@ impl<'a> Key<'a> {
             operation.workload == self.0[0].workload
                 && is_known(operation)
                 && (fits_set || !self.is_set())
-                && (operation.f != "cas" || list(&operation.value).len() == 2)
+                && (operation.f.as_str() != "cas" || list(&operation.value).len() == 2)
         })
     }
 
@@ -160,11 +160,11 @@ impl<'a> Key<'a> {
     }
 
     /// Tries every sequence of the remaining operations. `values` has a set's elements, or a register's values so far.
-    fn has_sequence(&self, remaining: &[&'a Operation], values: &[&'a Value]) -> bool {
+    fn has_sequence(&self, remaining: &[&'a Operation], values: &[&'a IValue]) -> bool {
         if !remaining.iter().any(|operation| is_answered(operation)) {
             return true;
         }
-        let latest = values.last().copied().unwrap_or(&Value::Null);
+        let latest = values.last().copied().unwrap_or(&crate::history::NULL);
         (0..remaining.len()).any(|index| {
             let next = remaining[index];
             let may_be_next = !remaining.iter().any(|other| is_answered(other) && precedes(other, next));
@@ -179,7 +179,7 @@ impl<'a> Key<'a> {
                 _ => true,
             };
             let rest = [&remaining[..index], &remaining[index + 1..]].concat();
-            let after: Vec<&Value> =
+            let after: Vec<&IValue> =
                 values.iter().copied().chain(is_change(next).then(|| stored(next))).collect();
             may_be_next && is_possible && self.has_sequence(&rest, &after)
         })
@@ -243,7 +243,7 @@ fn has_evidence(history: &History, workloads: &[usize], keys: &[Key<'_>]) -> boo
         })
     };
     let is_readable = |key: &Key<'_>| {
-        let attempts = key.matching(|read| read.f == "read" && is_final(read, history));
+        let attempts = key.matching(|read| read.f.as_str() == "read" && is_final(read, history));
         let is_made_up_for = |read: &Operation| {
             attempts.iter().any(|other| is_ok(other) && (read.node.is_none() || other.node == read.node))
         };
@@ -260,7 +260,7 @@ pub fn no_lost_writes(history: &History, workloads: &[usize]) -> Verdict {
         key.acknowledged().iter().all(|change| key.reads().iter().any(|read| is_after(change, read)))
     };
     let is_read_on_each_node = |key: &Key<'_>| {
-        let attempts = key.matching(|read| read.f == "read" && is_final(read, history));
+        let attempts = key.matching(|read| read.f.as_str() == "read" && is_final(read, history));
         let is_answered = |node| attempts.iter().any(|read| is_ok(read) && read.node.as_ref() == Some(node));
         attempts.iter().all(|read| read.node.as_ref().is_none_or(is_answered))
     };
@@ -277,7 +277,8 @@ pub fn no_lost_writes(history: &History, workloads: &[usize]) -> Verdict {
 pub fn linearizable(history: &History, workloads: &[usize]) -> Verdict {
     let (keys, is_complete) = keys(history, workloads);
     let is_ordered = |operation: &Operation| {
-        is_change(operation) || is_answered(operation) && !(operation.f == "read" && operation.may_lag)
+        is_change(operation)
+            || is_answered(operation) && !(operation.f.as_str() == "read" && operation.may_lag)
     };
     verdict(
         keys.iter().any(|key| key.has_phantom() || !key.has_sequence(&key.matching(is_ordered), &[])),
@@ -310,13 +311,14 @@ impl<'a> Workload<'a> {
         let answered = self
             .operations
             .iter()
-            .filter(|operation| is_answered(operation) && f.is_none_or(|f| operation.f == f));
+            .filter(|operation| is_answered(operation) && f.is_none_or(|f| operation.f.as_str() == f));
         answered.filter_map(|operation| self.end(operation)).collect()
     }
 
     fn timeout_us(&self, f: &str) -> u64 {
         let is_usual = |end: &u64| self.history.faults.iter().all(|fault| *end < fault.start_us);
-        let answered = self.operations.iter().filter(|operation| is_answered(operation) && operation.f == f);
+        let answered =
+            self.operations.iter().filter(|operation| is_answered(operation) && operation.f.as_str() == f);
         let latencies =
             answered.filter_map(|operation| Some(self.end(operation).filter(is_usual)? - operation.start_us));
         latencies.map(|latency| 2 * latency).fold(STEADY_US, u64::max)
@@ -333,8 +335,11 @@ impl<'a> Workload<'a> {
 
     fn is_left_out(&self, f: &str) -> bool {
         let answers = self.answers(Some(f));
-        let errors =
-            self.operations.iter().filter(|operation| operation.f == f).filter_map(|own| self.error(own));
+        let errors = self
+            .operations
+            .iter()
+            .filter(|operation| operation.f.as_str() == f)
+            .filter_map(|own| self.error(own));
         errors.max().is_some_and(|last| {
             answers.is_empty()
                 || last < self.history.healed_us && answers.iter().all(|answer| *answer <= last)

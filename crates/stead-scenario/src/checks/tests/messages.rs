@@ -8,7 +8,7 @@ use crate::{
     checks::{Verdict, assertions::unsatisfied, judge},
     history::{History, Operation, Outcome},
 };
-use serde_json::{Value, json};
+use ijson::{IValue, ijson};
 use std::collections::BTreeMap;
 
 const HISTORIES: u64 = 6000;
@@ -23,7 +23,7 @@ fn precedes(one: &Operation, other: &Operation) -> bool {
 }
 
 fn number(operation: &Operation, key: &str) -> Option<i64> {
-    operation.extra.get(key)?.as_i64()
+    operation.extra.get(key)?.to_i64()
 }
 
 struct Key<'a> {
@@ -34,7 +34,7 @@ struct Key<'a> {
 
 impl<'a> Key<'a> {
     /// Each message that a poll returned, with the poll and the offset.
-    fn delivered(&self) -> Vec<(&'a Operation, i64, &'a Value)> {
+    fn delivered(&self) -> Vec<(&'a Operation, i64, &'a IValue)> {
         let entries = self
             .polls
             .iter()
@@ -43,13 +43,13 @@ impl<'a> Key<'a> {
         entries
             .map(
                 |(poll, entry)| {
-                    if self.is_log { (poll, entry[0].as_i64().unwrap(), &entry[1]) } else { (poll, 0, entry) }
+                    if self.is_log { (poll, entry[0].to_i64().unwrap(), &entry[1]) } else { (poll, 0, entry) }
                 },
             )
             .collect()
     }
 
-    fn placed(&self) -> Vec<(&'a Operation, i64, &'a Value)> {
+    fn placed(&self) -> Vec<(&'a Operation, i64, &'a IValue)> {
         let sent = self
             .sends
             .iter()
@@ -132,7 +132,7 @@ impl<'a> Key<'a> {
 
     fn queue_has_lost(&self) -> bool {
         self.final_polls()
-            .filter(|poll| poll.value == json!([]))
+            .filter(|poll| poll.value == ijson!([]))
             .max_by_key(|poll| poll.start_us)
             .is_some_and(|empty| {
                 let unknown =
@@ -149,7 +149,7 @@ impl<'a> Key<'a> {
 
     fn has_unfinished_consumer(&self) -> bool {
         let delivered = self.delivered();
-        let is_of_run = |value: &Value| {
+        let is_of_run = |value: &IValue| {
             self.sends
                 .iter()
                 .any(|send| send.value == *value && is_ok(send) && send.end_us < Some(STOP * 1_000_000))
@@ -166,7 +166,8 @@ impl<'a> Key<'a> {
 }
 
 fn definition(history: &History, guarantee: &str) -> Verdict {
-    let with = |f: &str| Vec::from_iter(history.operations.iter().filter(|operation| operation.f == f));
+    let with =
+        |f: &str| Vec::from_iter(history.operations.iter().filter(|operation| operation.f.as_str() == f));
     let key = Key { is_log: guarantee == "ordered", sends: with("send"), polls: with("poll") };
     let delivered = key.delivered();
     let repeats = (0..delivered.len())
@@ -226,12 +227,18 @@ fn history(random: &mut Random, is_log: bool) -> History {
         if let Some((offset, _)) = messages.last().filter(|_| outcome != "fail") {
             *position = offset + 1;
         }
-        let value = Value::from_iter(
-            messages.iter().map(|(offset, value)| if is_log { json!([offset, value]) } else { json!(value) }),
+        let value = IValue::from_iter(
+            messages
+                .iter()
+                .map(|(offset, value)| if is_log { ijson!([offset, value]) } else { ijson!(value) }),
         );
         let flags = from.map(|from| format!("from={from}")).unwrap_or_default()
             + if random.one_in(8) { " lag" } else { "" };
-        lines.push(format!("{start}-{} {process} poll t {value} {outcome} {flags}", start + 1));
+        lines.push(format!(
+            "{start}-{} {process} poll t {} {outcome} {flags}",
+            start + 1,
+            serde_json::json!(value)
+        ));
     }
     parse(lines.iter().map(String::as_str)).history
 }
@@ -250,7 +257,7 @@ fn delivery_agrees_with_its_definition() {
                 definition(&history, guarantee),
                 "seed {seed}, {guarantee}: {}\n{}",
                 finding.summary,
-                history.to_lines()
+                crate::fixtures::stored(&history)
             );
             *counts.entry((guarantee, finding.verdict)).or_default() += 1;
         }

@@ -11,9 +11,9 @@ use crate::{
     logs::exit_with_output,
 };
 use flate2::read::GzDecoder;
-use serde_json::Value;
+use ijson::IValue;
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     fs, io,
     path::Path,
 };
@@ -60,7 +60,9 @@ impl Mutant<'_> {
     /// Returns the successful operations with this `f`.
     fn all(&self, f: &str) -> Vec<Operation> {
         let own = self.history.operations_of(self.workload);
-        own.filter(|operation| operation.f == f && operation.outcome == Outcome::Ok).cloned().collect()
+        own.filter(|operation| operation.f.as_str() == f && operation.outcome == Outcome::Ok)
+            .cloned()
+            .collect()
     }
 
     fn pick<T>(&mut self, mut items: Vec<T>) -> Option<T> {
@@ -68,7 +70,7 @@ impl Mutant<'_> {
     }
 
     /// Lets `change` edit each value that the workload has read, given the operation's start and the value's key.
-    fn edit_results(&mut self, mut change: impl FnMut(u64, &Value, &mut Value)) {
+    fn edit_results(&mut self, mut change: impl FnMut(u64, &IValue, &mut IValue)) {
         let own = self.history.operations.iter_mut().filter(|operation| operation.workload == self.workload);
         for Operation { f, key, value, start_us, .. } in
             own.filter(|operation| operation.outcome == Outcome::Ok)
@@ -76,7 +78,8 @@ impl Mutant<'_> {
             match f.as_str() {
                 "read" | "poll" => change(*start_us, key, value),
                 "txn" => {
-                    for step in value.as_array_mut().unwrap().iter_mut().filter(|step| step[0] == "r") {
+                    for step in value.as_array_mut().unwrap().iter_mut().filter(|step| step[0] == "r".into())
+                    {
                         change(*start_us, &step[1].clone(), &mut step[2]);
                     }
                 }
@@ -86,12 +89,13 @@ impl Mutant<'_> {
     }
 
     /// Returns each acknowledged value or element, with its key and the time of its acknowledgement.
-    fn stored(&self) -> Vec<(Value, Value, u64)> {
+    fn stored(&self) -> Vec<(IValue, IValue, u64)> {
         let single = ["write", "add", "send"].into_iter().flat_map(|f| self.all(f));
         let mut stored =
             Vec::from_iter(single.map(|change| (change.key, change.value, change.end_us.unwrap())));
         for transaction in self.all("txn") {
-            let appends = transaction.value.as_array().unwrap().iter().filter(|step| step[0] == "append");
+            let appends =
+                transaction.value.as_array().unwrap().iter().filter(|step| step[0] == "append".into());
             stored
                 .extend(appends.map(|step| (step[1].clone(), step[2].clone(), transaction.end_us.unwrap())));
         }
@@ -100,23 +104,25 @@ impl Mutant<'_> {
 }
 
 /// Removes the elements, messages or values that are lost from a result.
-fn remove(result: &mut Value, is_lost: impl Fn(&Value) -> bool) {
-    match result {
-        Value::Array(elements) => elements.retain(|element| !is_lost(element.get(1).unwrap_or(element))),
-        value if is_lost(value) => *value = Value::Null,
-        _ => {}
+fn remove(result: &mut IValue, is_lost: impl Fn(&IValue) -> bool) {
+    if let Some(elements) = result.as_array() {
+        let content =
+            |element: &IValue| element.as_array().and_then(|pair| pair.get(1)).unwrap_or(element).clone();
+        *result = elements.iter().filter(|element| !is_lost(&content(element))).cloned().collect();
+    } else if is_lost(result) {
+        *result = IValue::NULL;
     }
 }
 
 /// Returns a write, a later read that shows it, and what that read would have returned without it.
-fn seen_write(mutant: &mut Mutant<'_>) -> Option<(Operation, Operation, Value)> {
+fn seen_write(mutant: &mut Mutant<'_>) -> Option<(Operation, Operation, IValue)> {
     let changes = [mutant.all("write"), mutant.all("add")].concat();
     let reads = Vec::from_iter(mutant.all("read").into_iter().filter(|read| !read.may_lag));
     (0..100).find_map(|_| {
         let read = mutant.pick(reads.iter().collect())?;
         let earlier =
             changes.iter().filter(|change| change.key == read.key && change.end_us < Some(read.start_us));
-        let shown = earlier.clone().filter(|change| change.f == "add" || change.value == read.value);
+        let shown = earlier.clone().filter(|change| change.f.as_str() == "add" || change.value == read.value);
         let change = mutant.pick(shown.collect())?;
         let mut without = read.value.clone();
         match change.f.as_str() {
@@ -125,7 +131,7 @@ fn seen_write(mutant: &mut Mutant<'_>) -> Option<(Operation, Operation, Value)> 
         }
         // A write that timed out may take effect at any time, so reading its value is no defect.
         let mut in_doubt = mutant.history.operations.iter().filter(|other| other.outcome == Outcome::Info);
-        (!in_doubt.any(|other| other.f == "write" && other.value == without))
+        (!in_doubt.any(|other| other.f.as_str() == "write" && other.value == without))
             .then(|| (change.clone(), read.clone(), without))
     })
 }
@@ -133,7 +139,7 @@ fn seen_write(mutant: &mut Mutant<'_>) -> Option<(Operation, Operation, Value)> 
 fn drop_write(mutant: &mut Mutant<'_>) -> Option<()> {
     let (change, _, without) = seen_write(mutant)?;
     mutant.edit_results(|_, key, result| match result {
-        Value::Array(_) if *key == change.key => remove(result, |element| *element == change.value),
+        _ if result.is_array() && *key == change.key => remove(result, |element| *element == change.value),
         _ if *key == change.key && *result == change.value => result.clone_from(&without),
         _ => {}
     });
@@ -149,15 +155,15 @@ fn stale_read(mutant: &mut Mutant<'_>) -> Option<()> {
 /// Returns the start of a transaction, and a key and list that it has read without appending to that key.
 fn pure_read(
     mutant: &mut Mutant<'_>,
-    fits: impl Fn(u64, &Value, &[Value]) -> bool,
-) -> Option<(u64, Value, Vec<Value>)> {
+    fits: impl Fn(u64, &IValue, &[IValue]) -> bool,
+) -> Option<(u64, IValue, Vec<IValue>)> {
     let mut reads = Vec::new();
     for transaction in mutant.all("txn") {
         let steps = transaction.value.as_array().unwrap();
-        let is_pure = |read: &&Value| steps.iter().all(|step| step[0] == "r" || step[1] != read[1]);
+        let is_pure = |read: &&IValue| steps.iter().all(|step| step[0] == "r".into() || step[1] != read[1]);
         let lists = steps.iter().filter(is_pure).filter_map(|read| Some((&read[1], read[2].as_array()?)));
         let fitting = lists.filter(|(key, list)| fits(transaction.start_us, key, list));
-        reads.extend(fitting.map(|(key, list)| (transaction.start_us, key.clone(), list.clone())));
+        reads.extend(fitting.map(|(key, list)| (transaction.start_us, key.clone(), list.to_vec())));
     }
     mutant.pick(reads)
 }
@@ -176,14 +182,11 @@ fn drop_append(mutant: &mut Mutant<'_>) -> Option<()> {
 }
 
 fn stale_transaction(mutant: &mut Mutant<'_>) -> Option<()> {
-    let ends: BTreeMap<String, u64> = mutant
-        .stored()
-        .into_iter()
-        .map(|(key, element, end_us)| (format!("{key} {element}"), end_us))
-        .collect();
-    let was_committed = |start_us: u64, key: &Value, list: &[Value]| {
+    let ends: HashMap<(IValue, IValue), u64> =
+        mutant.stored().into_iter().map(|(key, element, end_us)| ((key, element), end_us)).collect();
+    let was_committed = |start_us: u64, key: &IValue, list: &[IValue]| {
         list.last()
-            .and_then(|last| ends.get(&format!("{key} {last}")))
+            .and_then(|last| ends.get(&(key.clone(), last.clone())))
             .is_some_and(|end_us| *end_us < start_us)
     };
     let (read_us, stale_key, list) = pure_read(mutant, was_committed)?;
@@ -210,7 +213,7 @@ fn drop_message(mutant: &mut Mutant<'_>) -> Option<()> {
 /// The consumer gets nothing from some poll on that has an acknowledged message of the run.
 fn stop_consumer(mutant: &mut Mutant<'_>) -> Option<()> {
     let stopped_us = mutant.history.stopped_us;
-    let sent: HashSet<Value> = mutant
+    let sent: HashSet<IValue> = mutant
         .stored()
         .into_iter()
         .filter(|(.., end_us)| *end_us < stopped_us)
@@ -220,8 +223,9 @@ fn stop_consumer(mutant: &mut Mutant<'_>) -> Option<()> {
     let follows_another = |poll: &&Operation| {
         polls.iter().any(|other| other.process == poll.process && other.start_us < poll.start_us)
     };
-    let has_message =
-        |poll: &&Operation| poll.value.as_array().unwrap().iter().any(|entry| sent.contains(&entry[1]));
+    let has_message = |poll: &&Operation| {
+        poll.value.as_array().unwrap().iter().any(|entry| entry.is_array() && sent.contains(&entry[1]))
+    };
     let of_run = polls.iter().filter(|poll| poll.start_us < stopped_us);
     let last = mutant.pick(of_run.filter(has_message).filter(follows_another).collect())?;
     let is_later = |poll: &Operation| {
@@ -237,7 +241,7 @@ fn forget_in_outages(mutant: &mut Mutant<'_>) -> Option<()> {
     let outages =
         mutant.history.faults.iter().filter(|fault| fault.parts.iter().any(|part| part.is_outage()));
     let cuts_us = Vec::from_iter(outages.map(|fault| fault.in_effect_us()));
-    let mut lost: Vec<(u64, HashSet<(Value, Value)>)> = Vec::new();
+    let mut lost: Vec<(u64, HashSet<(IValue, IValue)>)> = Vec::new();
     for cut_us in cuts_us {
         let before = mutant.stored().into_iter().filter(|(.., end_us)| *end_us < cut_us);
         lost.push((cut_us, before.map(|(key, value, _)| (key, value)).collect()));

@@ -103,7 +103,7 @@ pub fn parse<'a>(lines: impl IntoIterator<Item = &'a str>) -> Example {
             [] => {}
         }
     }
-    history.operations.sort_by_key(|operation| operation.start_us);
+    history.operations.sort_by_start();
     let workloads = history.operations.iter().map(|operation| operation.workload + 1).max().unwrap_or(1);
     history.workloads.resize(workloads, "other".to_owned());
     history.services = Some(services);

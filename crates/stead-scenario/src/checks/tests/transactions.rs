@@ -11,22 +11,22 @@ use crate::{
     checks::{Verdict, judge},
     history::{History, Operation, Outcome},
 };
-use serde_json::{Value, json};
+use ijson::{IValue, ijson};
 use std::collections::BTreeMap;
 
 const HISTORIES: u64 = 4000;
 const KEYS: usize = 2;
 const LEVELS: [&str; 4] = ["read-committed", "snapshot-isolation", "serializable", "strict-serializable"];
 
-type State = [Vec<Value>; KEYS];
+type State = [Vec<IValue>; KEYS];
 
-fn steps(transaction: &Operation) -> impl Iterator<Item = (bool, usize, &Value)> {
+fn steps(transaction: &Operation) -> impl Iterator<Item = (bool, usize, &IValue)> {
     transaction
         .value
         .as_array()
         .unwrap()
         .iter()
-        .map(|step| (step[0] == "append", step[1].as_u64().unwrap() as usize, &step[2]))
+        .map(|step| (step[0] == "append".into(), step[1].to_u64().unwrap() as usize, &step[2]))
 }
 
 fn commit(state: &State, transaction: &Operation) -> State {
@@ -48,7 +48,7 @@ fn reads_from(transaction: &Operation, states: &[State]) -> bool {
         let states = if own[key].is_empty() { states } else { &states[states.len() - 1..] };
         is_append
             || transaction.outcome != Outcome::Ok
-            || states.iter().any(|state| Value::from([&state[key][..], &own[key]].concat()) == *value)
+            || states.iter().any(|state| IValue::from([&state[key][..], &own[key]].concat()) == *value)
     })
 }
 
@@ -92,8 +92,8 @@ fn history(random: &mut Random) -> History {
         for index in 0..1 + random.below(3) {
             let key = random.below(KEYS as u64) as usize;
             if random.one_in(2) {
-                own[key].push(json!(number * 10 + index));
-                value.push(json!(["append", key, number * 10 + index]));
+                own[key].push(ijson!(number * 10 + index));
+                value.push(ijson!(["append", key, number * 10 + index]));
                 continue;
             }
             if random.one_in(5) {
@@ -105,14 +105,14 @@ fn history(random: &mut Random) -> History {
             if !list.is_empty() && random.one_in(20) {
                 list.remove(random.below(list.len() as u64) as usize);
             }
-            value.push(json!(["r", key, list]));
+            value.push(ijson!(["r", key, list]));
         }
         let outcome = ["ok", "ok", "ok", "ok", "ok", "fail", "info"][random.below(7) as usize];
         let line = format!(
             "{}-{} {number} txn null {} {outcome}",
             3 + number - random.below(3),
             3 + number + random.below(3),
-            json!(value)
+            serde_json::json!(value)
         );
         if outcome == "ok" || random.one_in(2) {
             states.push(commit(states.last().unwrap(), &parse([line.as_str()]).history.operations[0]));
@@ -120,7 +120,7 @@ fn history(random: &mut Random) -> History {
         lines.push(line);
     }
     let last = states.last().unwrap();
-    lines.push(format!("20-21 0 txn null {} ok", json!([["r", 0, last[0]], ["r", 1, last[1]]])));
+    lines.push(format!("20-21 0 txn null {} ok", serde_json::json!([["r", 0, last[0]], ["r", 1, last[1]]])));
     parse(lines.iter().map(String::as_str)).history
 }
 
@@ -134,7 +134,8 @@ fn isolation_agrees_with_a_search_through_all_executions() {
         for (level, scenario) in &scenarios {
             let finding =
                 judge(scenario, &history).into_iter().find(|finding| finding.check == "isolation").unwrap();
-            let is_possible = has_execution(level, &[State::default()], &Vec::from_iter(&history.operations));
+            let is_possible =
+                has_execution(level, &[State::default()], &Vec::from_iter(history.operations.iter()));
             let lines = || {
                 Vec::from_iter(
                     history.operations.iter().map(|one| format!("{} {:?} {one}", one.start_us, one.end_us)),

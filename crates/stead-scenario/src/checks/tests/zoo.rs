@@ -26,7 +26,7 @@ impl Entry<'_> {
             if line.starts_with(['-', '+']) { line.strip_prefix(prefix) } else { Some(line) }
         });
         let example = parse(own);
-        let stored = History::from_lines(self.name, &example.history.to_lines()).unwrap();
+        let stored = History::from_lines(self.name, &crate::fixtures::stored(&example.history)).unwrap();
         let workloads = self.setting("workloads").unwrap_or("[{run: client}]");
         let findings = judge(&scenario(self.setting("checks").unwrap(), workloads), &stored);
         (example, findings)

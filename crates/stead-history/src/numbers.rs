@@ -29,7 +29,10 @@ pub(super) fn protect(json: &[u8]) -> Cow<'_, [u8]> {
             at += if *byte == b'"' { string_length(rest) } else { 1 };
             continue;
         }
-        let length = rest.iter().take_while(|byte| b"+-.0123456789Ee".contains(byte)).count();
+        let length = rest
+            .iter()
+            .take_while(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'E' | b'e'))
+            .count();
         if let Some(exact) = exact_form(&rest[..length]) {
             result.extend(&json[copied..at]);
             result.extend(exact.bytes());
@@ -45,7 +48,10 @@ pub(super) fn protect(json: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Turns the marked strings in JSON, EDN or Rust's debug format back into numbers.
-pub(crate) fn restore(text: String) -> String {
+pub fn restore(text: String) -> String {
+    if !text.contains('#') {
+        return text;
+    }
     match MARKED.replace_all(&text, "$1") {
         Cow::Borrowed(_) => text,
         Cow::Owned(restored) => restored,

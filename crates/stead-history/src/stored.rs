@@ -1,12 +1,13 @@
 //! Writes and reads a history as JSON lines: a header with the [`History`] except its operations, and then each
 //! [`Operation`].
 
-use super::{History, Operation, Outcome, SCHEMA, Services, numbers};
+use super::{History, Operation, Outcome, SCHEMA, Services, numbers, operation::to_json};
 use serde_json::{Map, Value};
+use std::io::{self, Write};
 use stead_core::SpecError;
 
 /// A stored time is less than this, about 35 years, so that sums of times cannot overflow.
-pub(crate) const MAX_TIME_US: u64 = 1 << 50;
+pub const MAX_TIME_US: u64 = 1 << 50;
 /// The header's key for the number of operations, which shows that a file is complete.
 const COUNT_KEY: &str = "operations";
 
@@ -34,18 +35,14 @@ struct Header {
 }
 
 impl History {
-    pub fn to_lines(&self) -> String {
+    pub fn write_lines(&self, output: &mut dyn Write) -> io::Result<()> {
         let mut header = serde_json::json!(self);
         header[COUNT_KEY] = self.operations.len().into();
-        let mut text = format!("{header}\n");
-        for operation in &self.operations {
-            text += &serde_json::to_string(operation).unwrap_or_default();
-            text.push('\n');
-        }
-        numbers::restore(text)
+        let mut lines = [header.to_string()].into_iter().chain(self.operations.iter().map(to_json));
+        lines.try_for_each(|line| writeln!(output, "{}", numbers::restore(line)))
     }
 
-    /// Parses the result of [`Self::to_lines`]. `file` is its name in errors.
+    /// Parses the result of [`Self::write_lines`]. `file` is its name in errors.
     pub fn from_lines(file: &str, text: &str) -> Result<Self, SpecError> {
         let mut lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
         let (header_number, header) = lines.next().unwrap_or((1, ""));
@@ -61,7 +58,7 @@ impl History {
             return Err(error.at(file, header_number));
         }
         // The checks rely on this order, and another program may have written the file.
-        history.operations.sort_by_key(|operation| operation.start_us);
+        history.operations.sort_by_start();
         history.faults.sort_by_key(|fault| fault.start_us);
         Ok(history)
     }

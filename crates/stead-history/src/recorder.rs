@@ -1,10 +1,7 @@
 //! Pairs the lines that workloads print into operations.
 
-use super::{Action, History, MAX_BYTES, Operation, Outcome, numbers};
-use regex::bytes::Regex;
-use serde::Deserialize;
-use serde_json::{Map, Value};
-use std::{collections::HashMap, sync::LazyLock};
+use super::{Action, History, MAX_BYTES, Operation, Outcome, event::Event};
+use std::collections::BTreeMap;
 
 /// The longest line of a workload. The final read of a large set is one line.
 pub const MAX_LINE_BYTES: usize = 16 << 20;
@@ -12,9 +9,6 @@ const MAX_OPERATIONS: usize = 1_000_000;
 /// The limit for all lines together. It leaves room for the keys that a stored operation adds.
 const MAX_RECORDED_BYTES: usize = MAX_BYTES as usize / 2;
 const MAX_F_BYTES: usize = 64;
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// The keys whose absence changes the meaning of an operation without causing an error.
-const OPTIONAL_KEYS: [&str; 5] = ["process", "key", "value", "error", "may_lag"];
 
 /// What a workload's line turned out to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,13 +21,15 @@ pub enum Line {
 
 /// Why a workload's line cannot be recorded. In the messages, "it" is the workload or its line.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RecordError {
+pub enum RecordError {
     #[error("it prints UTF-16 instead of UTF-8")]
     Utf16,
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error("`type` must be `invoke`, `ok`, `fail` or `info`")]
     UnknownType,
+    #[error("`{key}` must be {expected}")]
+    WrongType { key: &'static str, expected: &'static str },
     #[error("the JSON object of an operation must be alone on its line")]
     Embedded,
     #[error("`ok` has an `error`; end that operation with `fail` or `info`")]
@@ -56,35 +52,18 @@ pub(crate) enum RecordError {
     LateValue(String),
 }
 
-#[derive(Debug, Deserialize)]
-struct Event {
-    #[serde(default)]
-    process: u64,
-    f: Option<String>,
-    #[serde(default)]
-    key: Value,
-    #[serde(default)]
-    value: Value,
-    error: Option<String>,
-    node: Option<String>,
-    #[serde(default)]
-    may_lag: bool,
-    #[serde(flatten)]
-    extra: Map<String, Value>,
-}
-
 #[derive(Debug)]
 pub struct Recorder {
     pub history: History,
     /// The index of the latest operation of each workload's process, until that operation ends.
-    pending: HashMap<(usize, u64), usize>,
+    pending: BTreeMap<(usize, u64), usize>,
     last_us: u64,
     bytes: usize,
 }
 
 impl Recorder {
     pub fn new(history: History) -> Self {
-        Self { history, pending: HashMap::new(), last_us: 0, bytes: 0 }
+        Self { history, pending: BTreeMap::new(), last_us: 0, bytes: 0 }
     }
 
     /// Returns a time that is later than all earlier events, and normally `now_us`.
@@ -99,32 +78,14 @@ impl Recorder {
     }
 
     /// Like [`Self::record_line`], with a typed error.
-    pub(crate) fn record(&mut self, workload: usize, now_us: u64, text: &[u8]) -> Result<Line, RecordError> {
-        let Some(mut object) = parse_object(text)? else { return check_embedded(text) };
-        let keys = object.len() + object.values().map(count_keys).sum::<usize>();
-        let outcome = match object.remove("type").as_ref().and_then(Value::as_str) {
-            Some("invoke") => None,
-            Some("ok") => Some(Outcome::Ok),
-            Some("fail") => Some(Outcome::Fail),
-            Some("info") => Some(Outcome::Info),
-            _ if object.contains_key("f") => return Err(RecordError::UnknownType),
-            _ => return check_embedded(text),
-        };
-        // The parser keeps only the last value of a key.
-        if numbers::count_colons(text) != keys {
-            return Err(RecordError::RepeatedKey);
-        }
-        check_spelling(&object)?;
-        let event: Event = serde_json::from_value(object.into())?;
-        if outcome == Some(Outcome::Ok) && event.error.as_ref().is_some_and(|error| !error.is_empty()) {
-            return Err(RecordError::OkWithError);
-        }
+    pub fn record(&mut self, workload: usize, now_us: u64, text: &[u8]) -> Result<Line, RecordError> {
+        let Some(event) = Event::parse(text)? else { return Ok(Line::Output) };
         self.bytes += text.len();
         if self.bytes > MAX_RECORDED_BYTES || self.history.operations.len() >= MAX_OPERATIONS {
             return Err(RecordError::TooLarge);
         }
         self.tick(now_us);
-        match outcome {
+        match event.outcome {
             None => self.start(workload, event)?,
             Some(outcome) => self.end(workload, outcome, event)?,
         }
@@ -132,7 +93,7 @@ impl Recorder {
     }
 
     fn start(&mut self, workload: usize, event: Event) -> Result<(), RecordError> {
-        let Event { process, f, key, value, node, may_lag, extra, error: _ } = event;
+        let Event { process, f, key, value, node, may_lag, extra, .. } = event;
         let f = f.filter(|f| is_word(f)).ok_or(RecordError::InvalidF)?;
         let operations = &mut self.history.operations;
         if self.pending.insert((workload, process), operations.len()).is_some() {
@@ -156,9 +117,10 @@ impl Recorder {
     }
 
     fn end(&mut self, workload: usize, outcome: Outcome, event: Event) -> Result<(), RecordError> {
-        let index = self.pending.remove(&(workload, event.process));
-        let operation = index.and_then(|index| self.history.operations.get_mut(index));
-        let operation = operation.ok_or(RecordError::NotInvoked(event.process))?;
+        let Some(index) = self.pending.remove(&(workload, event.process)) else {
+            return Err(RecordError::NotInvoked(event.process));
+        };
+        let operation = &mut self.history.operations[index];
         let has_other_f = event.f.is_some_and(|f| f != operation.f);
         let has_other_key = !event.key.is_null() && event.key != operation.key;
         if has_other_f || has_other_key {
@@ -167,12 +129,12 @@ impl Recorder {
         // What was written is known from the start, and what was read only now.
         let has_result = match operation.action() {
             Action::Read(_) => true,
-            Action::Other => !event.value.is_null() && operation.f != "send",
+            Action::Other => !event.value.is_null() && operation.f.as_str() != "send",
             Action::Write(_) | Action::Cas { .. } | Action::Add(_) | Action::MalformedCas => false,
         };
         let is_change = matches!(operation.f.as_str(), "write" | "add" | "cas" | "send");
         if is_change && operation.value.is_null() && !event.value.is_null() {
-            return Err(RecordError::LateValue(operation.f.clone()));
+            return Err(RecordError::LateValue(operation.f.to_string()));
         }
         if has_result && outcome == Outcome::Ok {
             operation.value = event.value;
@@ -182,57 +144,11 @@ impl Recorder {
         operation.end_us = Some(self.last_us);
         operation.node = event.node.or(operation.node.take());
         operation.may_lag |= event.may_lag;
-        operation.extra.extend(event.extra);
+        if !event.extra.is_empty() {
+            operation.extra.extend(event.extra);
+        }
         Ok(())
     }
-}
-
-/// Returns `None` if the line does not start like a JSON object.
-fn parse_object(text: &[u8]) -> Result<Option<Map<String, Value>>, RecordError> {
-    if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") || text.starts_with(b"{\0") {
-        return Err(RecordError::Utf16);
-    }
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).trim_ascii_start();
-    if !text.starts_with(b"{") {
-        return Ok(None);
-    }
-    Ok(serde_json::from_slice(&numbers::protect(text))?)
-}
-
-fn count_keys(value: &Value) -> usize {
-    match value {
-        Value::Object(object) => object.len() + object.values().map(count_keys).sum::<usize>(),
-        Value::Array(elements) => elements.iter().map(count_keys).sum(),
-        _ => 0,
-    }
-}
-
-/// Refuses other output that contains an operation's line, because the checks would not see that operation.
-fn check_embedded(text: &[u8]) -> Result<Line, RecordError> {
-    static EVENT: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r#""((?i)type)"\s*:\s*"(invoke|ok)""#).expect("the pattern is valid"));
-    match EVENT.captures(text).map(|found| String::from_utf8_lossy(&found[1]).into_owned()) {
-        None => Ok(Line::Output),
-        Some(key) if key == "type" => Err(RecordError::Embedded),
-        Some(key) => Err(RecordError::MisspeltKey { key, known: "type" }),
-    }
-}
-
-/// Refuses a key such as `val` in a line without `value`. As an extra key, it would make a correct system look wrong.
-fn check_spelling(object: &Map<String, Value>) -> Result<(), RecordError> {
-    for known in OPTIONAL_KEYS.into_iter().filter(|known| !object.contains_key(*known)) {
-        if let Some(key) = object.keys().find(|key| resembles(key, known)) {
-            return Err(RecordError::MisspeltKey { key: key.clone(), known });
-        }
-    }
-    Ok(())
-}
-
-fn resembles(key: &str, known: &str) -> bool {
-    let key = key.to_ascii_lowercase().replace('-', "_");
-    let is_shortened = key.len() >= 3 && known.starts_with(&key);
-    let is_plural = key.strip_suffix('s') == Some(known);
-    is_shortened || is_plural
 }
 
 fn is_word(text: &str) -> bool {
@@ -250,7 +166,7 @@ mod tests {
         for line in lines {
             recorder.record_line(0, 0, line.as_bytes())?;
         }
-        Ok(recorder.history.operations)
+        Ok(recorder.history.operations.iter().cloned().collect())
     }
 
     #[test]
@@ -269,6 +185,9 @@ mod tests {
             (&[r#"{"Type":"invoke","F":"read"}"#], "`Type` but not `type`"),
             (&[invoke, r#"{"type":"ok","error":"timeout"}"#], "`ok` has an `error`"),
             (&[invoke, r#"{"type":"ok","value":[{"a:":9,"a:":1}]}"#], "same key twice"),
+            (&[invoke, r#"{"type":"ok","value":1,"value":2}"#], "same key twice"),
+            (&[invoke, r#"{"type":"ok","other":1,"other":2}"#], "same key twice"),
+            (&[r#"{"type":"invoke","f":"read","process":"a"}"#], "`process` must be a whole number"),
             (&["{\0\"\0"], "UTF-16"),
         ] {
             let result = record(lines);

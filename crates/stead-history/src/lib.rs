@@ -1,24 +1,29 @@
 //! What happened in one run: the workload's operations, the faults, and the exits of services. The checks need nothing else.
 //!
-//! `recorder` builds a history from the workloads' lines, `stored` has its file format, and `edn` exports it for Jepsen.
+//! `event` reads a workload's line, `recorder` builds a history from them, `stored` has its file format, and `edn` exports it for Jepsen.
 
 mod assertions;
 mod edn;
+mod event;
+#[cfg(test)]
+mod fixtures;
 mod numbers;
 mod operation;
+mod operations;
 mod recorder;
 mod services;
 mod stored;
 
 pub use assertions::{Assertion, AssertionKind, AssertionLog};
-pub(crate) use numbers::restore as restore_numbers;
-pub(crate) use operation::shown;
+pub use numbers::restore as restore_numbers;
 pub use operation::{Action, Operation, Outcome};
-pub(crate) use recorder::RecordError;
+pub use operation::{NULL, shown};
+pub use operations::Operations;
+pub use recorder::RecordError;
 pub use recorder::{Line, MAX_LINE_BYTES, Recorder};
-pub(crate) use services::StuckCause;
+pub use services::StuckCause;
 pub use services::{Exit, LogMatch, LogSearch, Services, Start, Stuck};
-pub(crate) use stored::MAX_TIME_US;
+pub use stored::MAX_TIME_US;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -85,7 +90,7 @@ pub struct History {
     pub services: Option<Services>,
     /// Sorted by their start.
     #[serde(skip)]
-    pub operations: Vec<Operation>,
+    pub operations: Operations,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,7 +151,7 @@ impl History {
             restart_limits: BTreeMap::new(),
             watches_calls: false,
             services: None,
-            operations: Vec::new(),
+            operations: Operations::default(),
         }
     }
 
@@ -189,12 +194,6 @@ impl History {
         self.faults.iter().filter(move |fault| fault.parts.iter().any(is_outage))
     }
 
-    /// Returns the operations of all workloads that started at or after a time.
-    pub(crate) fn started_since(&self, since_us: u64) -> &[Operation] {
-        let first = self.operations.partition_point(|operation| operation.start_us < since_us);
-        &self.operations[first..]
-    }
-
     /// Returns whether a problem of the run, such as a fault that did not end, may have made a correct system unavailable.
     pub fn is_disturbed(&self) -> bool {
         self.problems.len() > self.late_problems
@@ -234,7 +233,7 @@ impl History {
 }
 
 /// Returns how much of `times` lies in at least one of the `spans`.
-pub(crate) fn covered_us<'a>(spans: impl IntoIterator<Item = &'a Range<u64>>, times: &Range<u64>) -> u64 {
+pub fn covered_us<'a>(spans: impl IntoIterator<Item = &'a Range<u64>>, times: &Range<u64>) -> u64 {
     let mut spans: Vec<&Range<u64>> = spans.into_iter().collect();
     spans.sort_unstable_by_key(|span| span.start);
     let mut counted_until_us = times.start;
@@ -254,7 +253,11 @@ mod tests {
 
     #[test]
     fn a_history_is_read_back_whole_or_refused() {
-        let history = history("0 invoke write 1; 1 invoke read; 1 ok read 1");
+        let history = history(&[
+            r#"{"type":"invoke","f":"write","value":1}"#,
+            r#"{"type":"invoke","f":"read","process":1}"#,
+            r#"{"type":"ok","value":1,"process":1}"#,
+        ]);
         let text = history.to_lines();
         assert_eq!(History::from_lines("h", &text).unwrap(), history);
         let refusal = |text: &str| History::from_lines("h", text).unwrap_err().to_string();

@@ -1,11 +1,13 @@
 //! One operation of a workload, and what it means for the data of its key.
 
+use ijson::{IObject, IString, IValue};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 use std::fmt;
 use stead_core::text::excerpt;
 
 const MAX_SHOWN_BYTES: usize = 120;
+
+pub static NULL: IValue = IValue::NULL;
 
 /// No two events of a run have the same time, so the times also give the order in which they were printed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,11 +17,11 @@ pub struct Operation {
     pub workload: usize,
     pub process: u64,
     /// The client's word for the operation. [`Self::action`] gives its meaning.
-    pub f: String,
-    #[serde(default, skip_serializing_if = "Value::is_null")]
-    pub key: Value,
-    #[serde(default, skip_serializing_if = "Value::is_null")]
-    pub value: Value,
+    pub f: IString,
+    #[serde(default, skip_serializing_if = "IValue::is_null")]
+    pub key: IValue,
+    #[serde(default, skip_serializing_if = "IValue::is_null")]
+    pub value: IValue,
     pub outcome: Outcome,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -33,8 +35,8 @@ pub struct Operation {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_lag: bool,
     /// The client's other keys. The checks know `aborted`, `offset` and `from`, and the report shows all.
-    #[serde(default, skip_serializing_if = "Map::is_empty")]
-    pub extra: Map<String, Value>,
+    #[serde(default, skip_serializing_if = "IObject::is_empty")]
+    pub extra: IObject,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,14 +53,14 @@ pub enum Outcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
     /// The value is the result, if the read succeeded.
-    Read(&'a Value),
+    Read(&'a IValue),
     /// A `delete` writes null.
-    Write(&'a Value),
+    Write(&'a IValue),
     Cas {
-        old: &'a Value,
-        new: &'a Value,
+        old: &'a IValue,
+        new: &'a IValue,
     },
-    Add(&'a Value),
+    Add(&'a IValue),
     /// A `cas` whose value is not `[old, new]`.
     MalformedCas,
     /// The checks of data do not know this operation.
@@ -77,15 +79,15 @@ impl Outcome {
 
 impl Operation {
     /// The extra key that marks the failure of a connection that had been working.
-    pub(crate) const BROKEN: &str = "broken";
+    pub const BROKEN: &str = "broken";
 
     pub fn action(&self) -> Action<'_> {
         match self.f.as_str() {
             "read" => Action::Read(&self.value),
             "write" => Action::Write(&self.value),
-            "delete" => Action::Write(&Value::Null),
+            "delete" => Action::Write(&NULL),
             "add" => Action::Add(&self.value),
-            "cas" => match self.value.as_array().map(Vec::as_slice) {
+            "cas" => match self.value.as_array().map(|list| list.as_slice()) {
                 Some([old, new]) => Action::Cas { old, new },
                 _ => Action::MalformedCas,
             },
@@ -98,7 +100,7 @@ impl Operation {
     }
 
     /// Returns the value that the operation stores or adds, unless it has failed.
-    pub fn written(&self) -> Option<&Value> {
+    pub fn written(&self) -> Option<&IValue> {
         match self.action() {
             _ if self.outcome == Outcome::Fail => None,
             Action::Write(value) | Action::Add(value) | Action::Cas { new: value, .. } => Some(value),
@@ -107,7 +109,7 @@ impl Operation {
     }
 
     /// Returns the value that a successful read returned, or that a successful `cas` found.
-    pub fn observed(&self) -> Option<&Value> {
+    pub fn observed(&self) -> Option<&IValue> {
         match self.action() {
             _ if self.outcome != Outcome::Ok => None,
             Action::Read(value) | Action::Cas { old: value, .. } => Some(value),
@@ -131,8 +133,8 @@ impl Operation {
         self.outcome == Outcome::Ok || self.is_refused_cas() || self.is_aborted()
     }
 
-    pub(crate) fn is_aborted(&self) -> bool {
-        self.outcome == Outcome::Fail && self.extra.get("aborted") == Some(&Value::Bool(true))
+    pub fn is_aborted(&self) -> bool {
+        self.outcome == Outcome::Fail && self.extra.get("aborted").is_some_and(IValue::is_true)
     }
 
     pub fn answered_us(&self) -> Option<u64> {
@@ -151,7 +153,7 @@ impl Operation {
 
     /// Returns a text such as `write "a" 7`.
     pub fn call(&self) -> String {
-        let mut words = vec![self.f.clone()];
+        let mut words = vec![self.f.to_string()];
         if !self.key.is_null() {
             words.push(shown(&self.key));
         }
@@ -164,9 +166,13 @@ impl Operation {
     }
 }
 
+pub(super) fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("JSON values always serialize")
+}
+
 /// Returns a value as JSON, shortened for a message.
-pub(crate) fn shown(value: &Value) -> String {
-    excerpt(&super::numbers::restore(value.to_string()), MAX_SHOWN_BYTES)
+pub fn shown(value: &IValue) -> String {
+    excerpt(&super::numbers::restore(to_json(value)), MAX_SHOWN_BYTES)
 }
 
 /// Formats as `process 2 on node1: write "a" 7: ok`.

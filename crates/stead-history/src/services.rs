@@ -143,7 +143,7 @@ impl Exit {
 
 /// Why a service does not count as running. Its text is the [`Stuck::reason`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum StuckCause {
+pub enum StuckCause {
     Waiting,
     /// Has the last error of the readiness command, if there is one.
     NotReady {
@@ -173,12 +173,12 @@ impl fmt::Display for StuckCause {
 }
 
 impl Stuck {
-    pub(crate) fn of_service(node: &str, service: &str, cause: &StuckCause) -> Self {
+    pub fn of_service(node: &str, service: &str, cause: &StuckCause) -> Self {
         Self { node: node.to_owned(), service: Some(service.to_owned()), reason: cause.to_string() }
     }
 
     /// Returns whether the cause is [`StuckCause::Exited`], as opposed to a slow start.
-    pub(crate) fn has_exited(&self) -> bool {
+    pub fn has_exited(&self) -> bool {
         self.reason.starts_with(StuckCause::EXITED_PREFIX)
     }
 }
