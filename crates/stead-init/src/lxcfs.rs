@@ -174,9 +174,8 @@ impl Lxcfs {
     fn spawn(&self) -> io::Result<Running> {
         fs::create_dir_all(MOUNT_POINT)?;
         let mut command = command::base_command(&[PROGRAM.into(), MOUNT_POINT.into()], &BTreeMap::new());
-        let (reader, writer) = io::pipe()?;
+        let writer = self.log.pipe(|_| ())?;
         command.stdout(writer.try_clone()?).stderr(writer);
-        tokio::spawn(self.log.clone().copy_from(reader.into(), |_| ()));
         self.handle.reaper().spawn(&mut command)
     }
 

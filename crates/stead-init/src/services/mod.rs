@@ -120,11 +120,10 @@ fn isolate(command: &mut Command, cgroups: CgroupHandles, nofile: Option<u64>) {
 fn redirect_to_log(
     command: &mut Command,
     log: &Log,
-    observe: impl Fn(&[u8]) + Send + Sync + 'static,
+    observe: impl Fn(&[u8]) + Send + 'static,
 ) -> io::Result<()> {
-    let (reader, writer) = io::pipe()?;
+    let writer = log.pipe(observe)?;
     command.stdout(writer.try_clone()?).stderr(writer);
-    tokio::spawn(log.clone().copy_from(reader.into(), observe));
     Ok(())
 }
 
@@ -165,6 +164,7 @@ pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
             }
             Err(e) => Err(start_failure(step.command.first().map_or("", String::as_str), &e)),
         };
+        log.catch_up();
         match outcome {
             Ok(()) => handle.event(EventKind::OnbootDone, format!("onboot {} done", step.name)),
             Err(reason) => handle.warn_unmet(format!("onboot {} failed: {reason}", step.name)),
@@ -589,6 +589,7 @@ impl Task {
         if !self.service.stop_main_only {
             group.kill();
         }
+        self.log.catch_up();
         RunOutcome::Exited(exit, exit.map_or_else(|| "lost".to_owned(), |e| e.to_string()))
     }
 

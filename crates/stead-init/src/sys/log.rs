@@ -1,21 +1,36 @@
 //! Writes a service's output to a rotating log file, with a timestamp on each line.
 
+use rustix::{fs::OFlags, io::Errno};
 use std::{
     fs,
     fs::{File, OpenOptions},
+    future::pending,
     io,
-    io::Write,
+    io::{PipeWriter, Write},
+    mem::MaybeUninit,
     os::{fd::OwnedFd, unix::fs::OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak},
+    thread,
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
-use tokio::io::AsyncReadExt;
+use tokio::runtime;
 
 /// Size at which a log is rotated. One previous log is kept, so a service uses at most twice this much.
 pub const ROTATE_BYTES: u64 = 4 << 20;
 /// Longer lines are split, so that output without newlines cannot exhaust memory.
 pub const MAX_LINE_BYTES: usize = 64 << 10;
+
+/// The default capacity of a pipe, so that one read empties it.
+const PIPE_BYTES: usize = 64 << 10;
+
+/// The thread that copies all pipes. It is not the agent's, which must answer while services flood their logs.
+static COPIER: LazyLock<io::Result<runtime::Handle>> = LazyLock::new(|| {
+    let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
+    let handle = runtime.handle().clone();
+    thread::Builder::new().name("logs".to_owned()).spawn(move || runtime.block_on(pending::<()>()))?;
+    Ok(handle)
+});
 
 /// A log file. Clones write to the same file.
 #[derive(Debug, Clone)]
@@ -27,24 +42,50 @@ struct Inner {
     file: Option<File>,
     size: u64,
     started: Instant,
+    /// The pipe of the latest process.
+    source: Weak<Mutex<Source>>,
+}
+
+type Observer = Box<dyn Fn(&[u8]) + Send>;
+
+/// A pipe that is being copied to a log.
+struct Source {
+    pipe: OwnedFd,
+    lines: Lines,
+    log: Log,
+    observe: Observer,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Log {
     /// Appends to `path`, creating it on the first write. Timestamps are relative to `started`.
     pub fn new(path: PathBuf, started: Instant) -> Self {
-        Self(Arc::new(Mutex::new(Inner { path, file: None, size: 0, started })))
+        Self(Arc::new(Mutex::new(Inner { path, file: None, size: 0, started, source: Weak::new() })))
     }
 
-    /// Writes one line and adds the newline. Write errors are ignored.
+    /// Writes one line and adds the newline, after the output that waits in the pipe. Write errors are ignored.
     pub fn line(&self, line: &[u8]) {
-        self.lines(|add| add(line), |_| ());
+        self.catch_up();
+        self.lines(line.len(), |add| add(line), |_| ());
     }
 
-    /// Writes the lines that `produce` adds with one timestamp and one call, and then passes each to `observe`.
-    fn lines(&self, produce: impl FnOnce(&mut dyn FnMut(&[u8])), observe: impl Fn(&[u8])) {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Writes the output that waits in the pipe, so that the log is complete when a process's exit is reported.
+    pub fn catch_up(&self) {
+        let source = lock(&self.0).source.upgrade();
+        if let Some(source) = source {
+            let _ = lock(&source).copy_chunk();
+        }
+    }
+
+    /// Writes the lines that `produce` adds with one timestamp and one call, and then passes each to `observe`. They have about
+    /// `bytes` bytes.
+    fn lines(&self, bytes: usize, produce: impl FnOnce(&mut dyn FnMut(&[u8])), observe: impl Fn(&[u8])) {
+        let mut inner = lock(&self.0);
         let stamp = stamp(SystemTime::now(), inner.started.elapsed().as_millis());
-        let (mut text, mut places) = (Vec::new(), Vec::new());
+        let (mut text, mut places) = (Vec::with_capacity(bytes + bytes / 2), Vec::new());
         produce(&mut |line| {
             text.extend_from_slice(stamp.as_bytes());
             places.push(text.len()..text.len() + line.len());
@@ -58,20 +99,45 @@ impl Log {
         places.into_iter().for_each(|place| observe(&text[place]));
     }
 
-    /// Copies a pipe into the log until all writers have closed it. `observe` sees each line afterwards.
-    pub async fn copy_from(self, pipe: OwnedFd, observe: impl Fn(&[u8])) {
-        let Ok(mut pipe) = tokio::net::unix::pipe::Receiver::from_owned_fd(pipe) else { return };
-        let mut lines = Lines::default();
-        // Keep the buffer small, because every service has one.
-        let mut buffer = [0u8; 4096];
-        while let Ok(n @ 1..) = pipe.read(&mut buffer).await {
-            self.lines(|add| lines.push(&buffer[..n], add), &observe);
-            if n == buffer.len() {
-                // The agent shares this thread, and must answer during a flood.
-                tokio::task::yield_now().await;
+    /// Returns a pipe that is copied into the log until all its writers are closed. `observe` sees each line afterwards.
+    pub fn pipe(&self, observe: impl Fn(&[u8]) + Send + 'static) -> io::Result<PipeWriter> {
+        let copier = COPIER.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
+        let (reader, writer) = io::pipe()?;
+        let pipe = OwnedFd::from(reader);
+        rustix::fs::fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
+        let readiness = {
+            let _entered = copier.enter();
+            stead_os::tap::register(pipe.try_clone()?)?
+        };
+        let source = Source { pipe, lines: Lines::default(), log: self.clone(), observe: Box::new(observe) };
+        let source = Arc::new(Mutex::new(source));
+        lock(&self.0).source = Arc::downgrade(&source);
+        copier.spawn(async move {
+            while let Ok(mut ready) = readiness.readable().await {
+                let copied = lock(&source).copy_chunk();
+                match copied {
+                    Err(Errno::AGAIN) => ready.clear_ready(),
+                    Ok(0) | Err(_) => return,
+                    // Other services get their turns during a flood.
+                    Ok(_) => tokio::task::yield_now().await,
+                }
             }
-        }
-        self.lines(|add| lines.finish(add), &observe);
+        });
+        Ok(writer)
+    }
+}
+
+impl Source {
+    /// Returns the number of bytes, which is 0 at the end.
+    fn copy_chunk(&mut self) -> Result<usize, Errno> {
+        let mut buffer = [MaybeUninit::uninit(); PIPE_BYTES];
+        let (chunk, _) = rustix::io::read(&self.pipe, &mut buffer)?;
+        let split = |add: &mut dyn FnMut(&[u8])| match chunk.is_empty() {
+            true => std::mem::take(&mut self.lines).finish(add),
+            false => self.lines.push(chunk, add),
+        };
+        self.log.lines(chunk.len(), split, &self.observe);
+        Ok(chunk.len())
     }
 }
 
@@ -136,7 +202,11 @@ impl Lines {
         while !bytes.is_empty() {
             let capacity = MAX_LINE_BYTES - self.partial.len();
             let window = &bytes[..bytes.len().min(capacity)];
-            match window.iter().position(|b| *b == b'\n') {
+            match memchr::memchr(b'\n', window) {
+                Some(end) if self.partial.is_empty() => {
+                    line(&bytes[..end]);
+                    bytes = &bytes[end + 1..];
+                }
                 Some(end) => {
                     self.partial.extend_from_slice(&bytes[..end]);
                     line(&self.partial);
@@ -192,6 +262,21 @@ mod tests {
         let (now, before) = (fs::metadata(&path).unwrap().len(), fs::metadata(rotated(&path)).unwrap().len());
         assert!(now <= ROTATE_BYTES && before <= ROTATE_BYTES && before > ROTATE_BYTES / 2, "{now} {before}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn a_line_of_the_node_follows_the_output_that_came_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.log");
+        let log = Log::new(path.clone(), Instant::now());
+        let mut pipe = log.pipe(|_| ()).unwrap();
+        for _ in 0..200 {
+            pipe.write_all(b"output\n").unwrap();
+            log.line(b"exit");
+        }
+        let text = fs::read_to_string(path).unwrap();
+        let words = Vec::from_iter(text.lines().map(|line| line.rsplit(' ').next().unwrap()));
+        assert_eq!(words, ["output", "exit"].repeat(200));
     }
 
     proptest! {

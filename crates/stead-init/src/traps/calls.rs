@@ -79,7 +79,9 @@ impl FileCall {
         let (_, call, name) =
             CALLS.iter().find(|(number, ..)| *number == libc::c_long::from(notification.data.nr))?;
         let path = name.resolve(notification)?;
-        let is_ignored = IGNORED_DIRECTORIES.iter().any(|top| path.starts_with(top));
+        let below = |top: &&str| path.as_os_str().as_bytes().strip_prefix(top.as_bytes());
+        let is_ignored =
+            IGNORED_DIRECTORIES.iter().filter_map(below).any(|rest| matches!(rest, [] | [b'/', ..]));
         if !path.is_absolute() || is_ignored || path.as_os_str().as_bytes().ends_with(b" (deleted)") {
             return None;
         }

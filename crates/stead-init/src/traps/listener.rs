@@ -4,13 +4,16 @@
 //! The kernel or the program then repeats the call, so a call can arrive again, and is not counted again.
 
 use super::{Answer, FileCall, Traps, calls};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    ioctl::{IntegerSetter, Opcode, ioctl},
+};
 use seccompy::{Filter, FilterAction, FilterArgs, FilterWithListenerFlags, SeccompNotif};
 use std::{
     collections::{HashMap, VecDeque},
+    ffi::OsString,
     io,
     os::fd::{AsRawFd, OwnedFd},
-    path::PathBuf,
     sync::mpsc,
     thread,
 };
@@ -27,7 +30,7 @@ struct Listener {
     traps: Traps,
     service: String,
     descriptor: OwnedFd,
-    files: HashMap<PathBuf, KnownFile>,
+    files: HashMap<OsString, KnownFile>,
     held: Vec<Held>,
     /// The calls that a signal interrupted before their answer.
     interrupted: VecDeque<Held>,
@@ -92,6 +95,20 @@ fn install_filter() -> io::Result<OwnedFd> {
         .map_err(io::Error::other)
 }
 
+/// Makes the kernel switch between a calling thread and the listener directly, instead of waking the other on another CPU.
+fn wake_on_same_cpu(listener: &OwnedFd) -> rustix::io::Result<()> {
+    const SECCOMP_IOCTL_NOTIF_SET_FLAGS: Opcode = 0x4008_2104;
+    const SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP: usize = 1;
+    // SAFETY: this request takes a number, not a pointer.
+    #[allow(unsafe_code)]
+    unsafe {
+        ioctl(
+            listener,
+            IntegerSetter::<SECCOMP_IOCTL_NOTIF_SET_FLAGS>::new_usize(SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP),
+        )
+    }
+}
+
 impl Listener {
     fn new(traps: Traps, service: String, descriptor: OwnedFd) -> Self {
         Self {
@@ -106,6 +123,8 @@ impl Listener {
 
     /// Returns once all processes with the filter have exited.
     fn run(mut self) {
+        // Kernels before 6.6 refuse this, and are only slower.
+        let _ = wake_on_same_cpu(&self.descriptor);
         loop {
             let mut polled = [PollFd::new(&self.descriptor, PollFlags::IN)];
             let _ = poll(&mut polled, (!self.held.is_empty()).then_some(&HOLD_INTERVAL));
@@ -148,7 +167,7 @@ impl Listener {
 
     /// For a rename, returns the previous call on the file under its old name.
     fn previous(&self, call: &FileCall) -> Previous {
-        let known = self.files.get(call.source.as_ref().unwrap_or(&call.path));
+        let known = self.files.get(call.source.as_ref().unwrap_or(&call.path).as_os_str());
         known.map_or(Previous::Nothing, |file| file.previous)
     }
 
@@ -191,9 +210,9 @@ impl Listener {
             self.files.clear();
         }
         if let Some(source) = source {
-            self.files.remove(&source);
+            self.files.remove(source.as_os_str());
         }
-        let mut file = self.files.remove(&path).unwrap_or_else(|| KnownFile {
+        let mut file = self.files.remove(path.as_os_str()).unwrap_or_else(|| KnownFile {
             pattern: FilePattern::resembling(&path),
             previous: Previous::Nothing,
         });
@@ -202,7 +221,7 @@ impl Listener {
         }
         if call != Call::Delete {
             file.previous = call.into();
-            self.files.insert(path, file);
+            self.files.insert(path.into(), file);
         }
     }
 }
