@@ -17,6 +17,9 @@ use tokio::io::unix::AsyncFd;
 const TUNSETIFF: Opcode = 0x4004_54CA;
 const TUNSETPERSIST: Opcode = 0x4004_54CB;
 const TUNSETOWNER: Opcode = 0x4004_54CC;
+const TUNSETOFFLOAD: Opcode = 0x4004_54D0;
+/// TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6 and TUN_F_TSO_ECN.
+const TCP_OFFLOADS: usize = 0xf;
 const IFF_TAP: u16 = 0x0002;
 const IFF_NO_PI: u16 = 0x1000;
 const IFF_VNET_HDR: u16 = 0x4000;
@@ -61,6 +64,14 @@ pub fn open(name: &str) -> io::Result<OwnedFd> {
             other => return other,
         }
     }
+}
+
+/// Like [`open`]. The kernel leaves checksums and the segmentation of TCP to the reader.
+pub fn open_offloaded(name: &str) -> io::Result<OwnedFd> {
+    let tap = open(name)?;
+    // SAFETY: TUNSETOFFLOAD takes a number, not a pointer.
+    unsafe { ioctl(tap.as_fd(), IntegerSetter::<TUNSETOFFLOAD>::new_usize(TCP_OFFLOADS)) }?;
+    Ok(tap)
 }
 
 /// Like [`open`], but with plain Ethernet frames and without retries.

@@ -12,8 +12,8 @@ use std::time::Duration;
 const RATE_QUEUE: Duration = Duration::from_millis(200);
 /// Extra delay for a reordered frame, so that later frames overtake it.
 const REORDER_DELAY: Duration = Duration::from_millis(5);
-/// Maximum number of bytes that may be delayed in each direction. This is 20 ms of traffic at 3 Gbit/s.
-const MAX_HELD_BYTES: usize = 8 << 20;
+/// Maximum number of bytes that may be delayed in each direction. This is 50 ms of traffic at 10 Gbit/s.
+const MAX_HELD_BYTES: usize = 64 << 20;
 /// Bookkeeping overhead counted for each delayed frame.
 const HELD_OVERHEAD_BYTES: usize = 128;
 
@@ -78,6 +78,11 @@ impl Link {
     /// Returns whether the link has no faults.
     pub fn is_fault_free(&self) -> bool {
         self.faults == Faults::default()
+    }
+
+    /// Returns whether the link treats all packets alike, so that it can carry a frame that is not yet segmented.
+    pub fn only_delays(&self) -> bool {
+        Faults { delay_us: 0, ..self.faults } == Faults::default()
     }
 
     /// Replaces the faults. Returns whether frames that are already delayed should stay queued. If it returns false,

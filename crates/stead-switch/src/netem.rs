@@ -4,7 +4,8 @@
 use crate::{
     fault::Random,
     frame::MAX_FRAME_BYTES,
-    switch::{Direction, Machine, Switch},
+    offload::{GuestOffloads, Offload, VIRTIO_NET_HDR_SIZE},
+    switch::{Direction, FrameFormat, Machine, Switch},
 };
 use rustix::{
     event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
@@ -26,7 +27,9 @@ use std::{
 use stead_spec::faults::WireFaults;
 
 /// The maximum number of frames read from one tap before switching to the other.
-const BATCH_SIZE: usize = 64;
+const BATCH_SIZE: usize = 16;
+/// A tap's virtio-net header has no `num_buffers`.
+const TAP_HEADER_BYTES: usize = 10;
 const HEADER_BYTES: usize = 14;
 /// The switch port numbers of the two taps.
 const NODE: usize = 0;
@@ -40,7 +43,7 @@ pub struct UserspaceNetem {
 }
 
 impl UserspaceNetem {
-    /// Starts forwarding between the node-side and network-side taps. Their frames must have complete checksums.
+    /// Starts forwarding between the node-side and network-side taps. Their frames have a virtio-net header.
     pub fn start(node: OwnedFd, network: OwnedFd, faults: WireFaults) -> io::Result<Self> {
         for tap in [&node, &network] {
             fcntl_setfl(tap, OFlags::RDWR | OFlags::NONBLOCK)?;
@@ -82,10 +85,12 @@ fn forward(ends: &[File; 2], wakeup: &OwnedFd, updates: &Receiver<WireFaults>, s
     let (mut switch, mut random) = (Switch::new(ends.len(), seed), Random::new(!seed));
     let mut corrupt_percent = [0.0; 2];
     for _ in ends {
-        switch.plug(Machine::default());
+        let port = switch.plug(Machine::default()).expect("each end has a port");
+        let accepted = GuestOffloads { checksum: true, tso4: true, tso6: true, ecn: true };
+        switch.set_format(port, FrameFormat::VirtioNet { header_bytes: TAP_HEADER_BYTES, accepted });
     }
     let start = Instant::now();
-    let mut buffer = vec![0; MAX_FRAME_BYTES];
+    let mut buffer = vec![0; TAP_HEADER_BYTES + MAX_FRAME_BYTES];
     loop {
         wait(ends, wakeup, switch.next_arrival().map(|at| at.saturating_sub(start.elapsed())))?;
         let _ = rustix::io::read(wakeup, &mut [0; 8]);
@@ -104,10 +109,16 @@ fn forward(ends: &[File; 2], wakeup: &OwnedFd, updates: &Receiver<WireFaults>, s
             for _ in 0..BATCH_SIZE {
                 match (&ends[port]).read(&mut buffer) {
                     Ok(bytes) => {
-                        if random.chance(corrupt_percent[port]) {
-                            flip_bit(&mut buffer[..bytes], &mut random);
+                        let header = buffer.first_chunk().expect("the buffer is longer than a header");
+                        let frame = buffer.get(TAP_HEADER_BYTES..bytes).unwrap_or_default();
+                        let now = start.elapsed();
+                        if corrupt_percent[port] > 0.0 {
+                            let receive = |packet: &[u8]| switch.receive(port, packet, now);
+                            corrupt((header, frame), corrupt_percent[port], &mut random, receive);
+                        } else {
+                            switch.receive_offloaded(port, header, frame, now);
                         }
-                        switch.receive(port, &buffer[..bytes], start.elapsed());
+                        send(&mut switch, ends);
                     }
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
@@ -115,16 +126,42 @@ fn forward(ends: &[File; 2], wakeup: &OwnedFd, updates: &Receiver<WireFaults>, s
                 }
             }
         }
-        switch.advance(start.elapsed());
-        while let Some(port) = switch.take_ready() {
-            let waiting = switch.outbox(port);
-            while let Some(frame) = waiting.front() {
-                // A tap that is down, or out of memory, drops the frame.
-                let _ = (&ends[port]).write(frame);
-                waiting.pop_front();
-            }
+        // One frame at a time, so that a burst cannot overflow an outbox.
+        let now = start.elapsed();
+        while let Some(due) = switch.next_arrival().filter(|due| *due <= now) {
+            switch.advance(due);
+            send(&mut switch, ends);
+        }
+        send(&mut switch, ends);
+    }
+}
+
+fn send(switch: &mut Switch, ends: &[File; 2]) {
+    while let Some(port) = switch.take_ready() {
+        let waiting = switch.outbox(port);
+        while let Some(frame) = waiting.front() {
+            // A tap that is down, or out of memory, drops the frame.
+            let _ = (&ends[port]).write(frame);
+            waiting.pop_front();
         }
     }
+}
+
+/// Damages some packets of a frame. Their checksums are completed first, because a receiver would not detect the damage otherwise.
+fn corrupt(
+    (header, frame): (&[u8; VIRTIO_NET_HDR_SIZE], &[u8]),
+    percent: f64,
+    random: &mut Random,
+    mut on_packet: impl FnMut(&[u8]),
+) {
+    let Some(offload) = Offload::parse(header, frame) else { return };
+    offload.finish(frame, &mut Vec::new(), |packet| {
+        let mut packet = packet.to_vec();
+        if random.chance(percent) {
+            flip_bit(&mut packet, random);
+        }
+        on_packet(&packet);
+    });
 }
 
 /// Flips one bit after the Ethernet header, so that the frame still reaches its receiver.
@@ -161,6 +198,7 @@ fn change(switch: &mut Switch, faults: WireFaults, now: Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::offload::tests::TsoFrame;
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
     use stead_spec::faults::Faults;
 
@@ -173,7 +211,27 @@ mod tests {
 
     fn frame(from: u8, to: u8, content: u8) -> Vec<u8> {
         let address = |n| [2, 0, 0, 0, 0, n];
-        [&address(to)[..], &address(from), &[0x08, 0x00], &[content; 46]].concat()
+        [&[0; TAP_HEADER_BYTES][..], &address(to), &address(from), &[0x08, 0x00], &[content; 46]].concat()
+    }
+
+    #[test]
+    fn only_a_pure_delay_keeps_a_frame_unsegmented() {
+        let delay = Faults { delay_us: 1000, ..Faults::default() };
+        let (header, frame) = TsoFrame::new(10_000).encode();
+        let sent = [&header[..TAP_HEADER_BYTES], &frame].concat();
+        for (from, is_whole) in [
+            (delay, true),
+            (Faults { jitter_us: 1, ..delay }, false),
+            (Faults { corrupt_percent: 100.0, ..delay }, false),
+        ] {
+            let ((mut node, a), (mut network, b)) = (pair(), pair());
+            let _netem = UserspaceNetem::start(a, b, WireFaults { from, ..WireFaults::default() }).unwrap();
+            node.write_all(&sent).unwrap();
+            let mut got = vec![0; 2 * sent.len()];
+            let bytes = network.read(&mut got).unwrap();
+            assert_eq!(got[TAP_HEADER_BYTES..bytes] == frame, is_whole, "{from:?}");
+            assert_eq!(got[..TAP_HEADER_BYTES] != [0; TAP_HEADER_BYTES], is_whole, "{from:?}");
+        }
     }
 
     #[test]

@@ -44,6 +44,12 @@ pub enum FrameFormat {
     Disabled,
 }
 
+impl FrameFormat {
+    fn accepts(self, offload: Offload) -> bool {
+        matches!(self, Self::VirtioNet { accepted, .. } if offload.is_supported_by(accepted))
+    }
+}
+
 /// A frame and its pending offloads.
 #[derive(Debug, Clone, Copy)]
 struct Frame<'a> {
@@ -72,12 +78,13 @@ pub struct Switch {
     packet: Vec<u8>,
 }
 
-/// A delayed frame. It has no pending offloads, because faults apply to individual packets.
+/// A delayed frame.
 #[derive(Debug)]
 struct Held {
     port: usize,
     direction: Direction,
     frame: Vec<u8>,
+    offload: Offload,
 }
 
 #[derive(Debug)]
@@ -231,9 +238,9 @@ impl Switch {
     /// Delivers the delayed frames that are due at `now`.
     pub fn advance(&mut self, now: Duration) {
         while let Some(entry) = self.held.first_entry().filter(|entry| entry.key().0 <= now) {
-            let Held { port, direction, frame } = entry.remove();
+            let Held { port, direction, frame, offload } = entry.remove();
             self.ports[port].direction_mut(direction).link.release(frame.len());
-            self.leave(port, direction, Frame::finished(&frame), now);
+            self.leave(port, direction, Frame { bytes: &frame, offload }, now);
         }
     }
 
@@ -244,16 +251,12 @@ impl Switch {
 
     /// Sends a frame through one direction of a port's link.
     ///
-    /// Pending offloads are completed first in two cases: if the link has faults, because faults apply to individual
-    /// packets, and if the receiver does not support the offloads.
+    /// Pending offloads are completed first in two cases: if the link has a fault other than a delay, because those apply to
+    /// individual packets, and if the receiver does not support the offloads.
     fn enter(&mut self, port: usize, direction: Direction, frame: Frame<'_>, now: Duration) {
-        let format = self.ports[port].format;
+        let is_supported = self.ports[port].format.accepts(frame.offload);
         let side = self.ports[port].direction_mut(direction);
-        let is_supported = match format {
-            FrameFormat::VirtioNet { accepted, .. } => frame.offload.is_supported_by(accepted),
-            FrameFormat::Stream | FrameFormat::Disabled => false,
-        };
-        let can_pass_through = side.link.is_fault_free() && (direction == Direction::From || is_supported);
+        let can_pass_through = side.link.only_delays() && (direction == Direction::From || is_supported);
         if !frame.offload.is_none() && !can_pass_through {
             let mut packet = mem::take(&mut self.packet);
             frame.offload.finish(frame.bytes, &mut packet, |packet| {
@@ -272,8 +275,8 @@ impl Switch {
                 for _ in 0..copies {
                     side.link.hold(frame.bytes.len());
                     self.held_sequence += 1;
-                    let frame = frame.bytes.to_vec();
-                    self.held.insert((at, self.held_sequence), Held { port, direction, frame });
+                    let held = Held { port, direction, frame: frame.bytes.to_vec(), offload: frame.offload };
+                    self.held.insert((at, self.held_sequence), held);
                 }
             }
         }
@@ -309,6 +312,11 @@ impl Switch {
 
     fn deliver(&mut self, index: usize, frame: Frame<'_>) {
         let port = &mut self.ports[index];
+        // The format can have changed while the frame was delayed.
+        if !frame.offload.is_none() && !port.format.accepts(frame.offload) {
+            let deliver = |packet: &[u8]| self.deliver(index, Frame::finished(packet));
+            return frame.offload.finish(frame.bytes, &mut Vec::new(), deliver);
+        }
         let header = frame.offload.header();
         let (header, limit) = match port.format {
             FrameFormat::Stream => (&[][..], QUEUE_BYTES),
@@ -390,7 +398,7 @@ impl Switch {
                 if faults.down {
                     self.ports[port].direction_mut(direction).lost += 1;
                 } else {
-                    self.leave(port, direction, Frame::finished(&held.frame), now);
+                    self.leave(port, direction, Frame { bytes: &held.frame, offload: held.offload }, now);
                 }
             }
         }

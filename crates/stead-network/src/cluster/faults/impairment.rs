@@ -182,7 +182,7 @@ pub(super) fn prepare(
             set_qdiscs(ns, wire, by, &faults)?;
         }
         ImpairmentBackend::Userspace => {
-            let open = |name: &str| netns::inside(ns, || tap::open_plain(name)).map_err(failed);
+            let open = |name: &str| netns::inside(ns, || tap::open_offloaded(name)).map_err(failed);
             let node = open(&near)?;
             let network = open(&far)?;
             netlink::with(Some(ns), async |links: Netlink| links.attach(&near, &bridge, wire.mtu).await)?;

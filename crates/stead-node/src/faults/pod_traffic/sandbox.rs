@@ -228,7 +228,7 @@ impl Sandbox {
 fn create_taps(namespace: &File, index: u32, faults: WireFaults) -> io::Result<UserspaceNetem> {
     let [pod_tap, network_tap] = &ruleset::taps(index);
     let open = |name: &str| {
-        let tap = tap::open_plain(name)?;
+        let tap = tap::open_offloaded(name)?;
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), "2")?;
         // Without a link-local address, the tap sends nothing by itself. The kernel may lack IPv6.
         let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/addr_gen_mode"), "1");
