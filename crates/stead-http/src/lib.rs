@@ -12,4 +12,5 @@ pub mod nss;
 pub mod proxy;
 pub mod resolve;
 pub mod server;
+mod splice;
 pub mod tls;

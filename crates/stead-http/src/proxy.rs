@@ -1,5 +1,6 @@
 //! Forwards a TCP connection to an upstream server.
 
+use crate::splice;
 use rustix::net::sockopt;
 use std::{io, time::Duration};
 use tokio::{
@@ -23,23 +24,34 @@ pub enum OnFailure {
 
 /// Copies data in both directions until both are closed. Failures affect only these two peers and are logged.
 pub async fn forward(client: TcpStream, upstream: io::Result<TcpStream>, on_failure: OnFailure) {
-    let _ = upstream.as_ref().map(|upstream| upstream.set_nodelay(true));
-    forward_stream(client, upstream, on_failure).await;
+    let copy = async |client: &mut TcpStream, upstream: TcpStream| {
+        let _ = upstream.set_nodelay(true);
+        tokio::try_join!(splice::copy(client, &upstream), splice::copy(&upstream, client)).map(drop)
+    };
+    forward_with(client, upstream, on_failure, copy).await;
 }
 
 /// Like [`forward`], for any kind of upstream, such as a TLS stream.
-pub async fn forward_stream(
-    mut client: TcpStream,
-    upstream: io::Result<impl AsyncRead + AsyncWrite + Unpin>,
+pub async fn forward_stream<S: AsyncRead + AsyncWrite + Unpin>(
+    client: TcpStream,
+    upstream: io::Result<S>,
     on_failure: OnFailure,
 ) {
-    let connected = upstream.is_ok();
-    let copy = async {
-        let mut upstream = upstream?;
-        let _ = client.set_nodelay(true);
-        tokio::io::copy_bidirectional(&mut client, &mut upstream).await
+    let copy = async |client: &mut TcpStream, mut upstream: S| {
+        tokio::io::copy_bidirectional(client, &mut upstream).await.map(drop)
     };
-    let Err(error) = copy.await else { return };
+    forward_with(client, upstream, on_failure, copy).await;
+}
+
+async fn forward_with<S>(
+    mut client: TcpStream,
+    upstream: io::Result<S>,
+    on_failure: OnFailure,
+    copy: impl AsyncFnOnce(&mut TcpStream, S) -> io::Result<()>,
+) {
+    let connected = upstream.is_ok();
+    let _ = client.set_nodelay(true);
+    let Err(error) = async { copy(&mut client, upstream?).await }.await else { return };
     tracing::debug!("a forwarded connection failed: {error}");
     match on_failure {
         OnFailure::Reset if connected => {}
@@ -86,6 +98,23 @@ mod tests {
         server.read_to_string(&mut request).await.unwrap();
         server.write_u8(7).await.unwrap();
         assert_eq!((request.as_str(), client.read_u8().await.unwrap()), ("request", 7));
+    }
+
+    #[tokio::test]
+    async fn bulk_data_arrives_whole_around_an_urgent_byte() {
+        let ((mut client, accepted), (upstream, mut server)) = (pair().await, pair().await);
+        tokio::spawn(forward(accepted, Ok(upstream), OnFailure::Reset));
+        let half = Vec::from_iter((0..3_000_000u32).map(|n| (n % 251) as u8));
+        let send = async {
+            client.write_all(&half).await.unwrap();
+            let urgent = || Ok(rustix::net::send(&client, b"!", rustix::net::SendFlags::OOB)?);
+            client.async_io(tokio::io::Interest::WRITABLE, urgent).await.unwrap();
+            client.write_all(&half).await.unwrap();
+            client.shutdown().await.unwrap();
+        };
+        let mut received = Vec::new();
+        tokio::join!(send, server.read_to_end(&mut received)).1.unwrap();
+        assert!(received == half.repeat(2));
     }
 
     #[tokio::test]

@@ -25,7 +25,7 @@ use std::{
 };
 use stead_agent::{Identity, tls};
 use stead_http::{
-    proxy::{OnFailure, forward_stream, set_keepalive},
+    proxy::{OnFailure, forward, forward_stream, set_keepalive},
     server::accept_loop,
 };
 use stead_spec::Publish;
@@ -90,7 +90,12 @@ struct Targets {
     health: Option<ApiHealth>,
 }
 
-/// A plain or TLS connection to a node.
+/// A connection to a node.
+enum Upstream {
+    Plain(TcpStream),
+    Tls(Box<dyn Duplex>),
+}
+
 trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
@@ -128,11 +133,7 @@ impl Targets {
     }
 
     /// Connects to a target, with mutual TLS if an identity is configured. Stores its address in `chosen`.
-    async fn open(
-        &self,
-        client: &mut TcpStream,
-        chosen: &mut Option<SocketAddr>,
-    ) -> io::Result<Box<dyn Duplex>> {
+    async fn open(&self, client: &mut TcpStream, chosen: &mut Option<SocketAddr>) -> io::Result<Upstream> {
         self.leave(self.preferred.load(Ordering::Relaxed)).await;
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect());
         let mut node = connecting.await.map_err(|_| io::ErrorKind::TimedOut)??;
@@ -145,11 +146,11 @@ impl Targets {
         // Disable Nagle's algorithm so that small requests are not delayed.
         let _ = node.set_nodelay(true);
         *chosen = node.peer_addr().ok();
-        let Some(file) = &self.identity else { return Ok(Box::new(node)) };
+        let Some(file) = &self.identity else { return Ok(Upstream::Plain(node)) };
         // Read the certificate for each connection, because it gets renewed.
         let identity: Identity = files::read_json(file).ok_or(io::ErrorKind::NotFound)?;
         let handshake = tokio::time::timeout(CONNECT_TIMEOUT, tls::connect(&identity, node));
-        Ok(Box::new(handshake.await.map_err(|_| io::ErrorKind::TimedOut)??))
+        Ok(Upstream::Tls(Box::new(handshake.await.map_err(|_| io::ErrorKind::TimedOut)??)))
     }
 
     /// Sends a ClientHello to `first`, and to the other targets while it stays silent. The kernel still accepts
@@ -274,8 +275,15 @@ async fn proxy(accepted: Accepted) {
     if let Ok(mut client) = client.set_nonblocking(true).and_then(|()| TcpStream::from_std(client)) {
         let mut chosen = None;
         let node = targets.open(&mut client, &mut chosen).await;
+        let copy = async {
+            match node {
+                Ok(Upstream::Plain(node)) => forward(client, Ok(node), OnFailure::Reset).await,
+                Ok(Upstream::Tls(node)) => forward_stream(client, Ok(node), OnFailure::Reset).await,
+                Err(error) => forward(client, Err(error), OnFailure::Reset).await,
+            }
+        };
         tokio::select! {
-            () = forward_stream(client, node, OnFailure::Reset) => {}
+            () = copy => {}
             () = targets.abandoned(chosen) => {}
         }
     }
