@@ -26,6 +26,9 @@ use stead_spec::node::AgentSpec;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
+/// The buffer for a socket, from which rustls would otherwise read 4 KiB at a time.
+pub const READ_BUFFER_BYTES: usize = 64 << 10;
+
 /// A certificate, its private key and the trusted CA, all in PEM format.
 #[derive(Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -4,6 +4,7 @@
 //! to a [`Dial`] implementation.
 
 mod transport;
+mod upload;
 
 use crate::{
     error::ClientError,
@@ -14,8 +15,7 @@ use crate::{
     tls::Identity,
 };
 use bytes::{Bytes, BytesMut};
-use futures_util::{Stream, stream};
-use http_body_util::{BodyExt, StreamBody};
+use futures_util::Stream;
 use hyper::{
     Request, StatusCode,
     body::{Body as _, Incoming},
@@ -47,16 +47,12 @@ use stead_spec::{
     node::SharedRoute,
 };
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncWrite, AsyncWriteExt},
     net::TcpStream,
-    sync::mpsc,
     time::timeout,
 };
 use tokio_rustls::TlsConnector;
 use transport::{Closing, Sender, empty};
-
-/// Chunk size for file uploads, in bytes.
-const CHUNK: usize = 64 * 1024;
 
 pub type DialFuture<'a> = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send + 'a>>;
 
@@ -94,13 +90,21 @@ pub struct Timeouts {
     pub engine: Duration,
     /// Timeout for the response to `put_files`, counted from the end of the upload.
     pub unpack: Duration,
+    /// How long a command or a file transfer waits for a node that already runs as many as it can.
+    pub busy: Duration,
 }
 
 impl Default for Timeouts {
     /// The engine and unpack timeouts are long because emulated nodes are slow.
     fn default() -> Self {
         let engine = Duration::from_secs(180);
-        Self { connect: Duration::from_secs(3), request: Duration::from_secs(10), engine, unpack: engine }
+        Self {
+            connect: Duration::from_secs(3),
+            request: Duration::from_secs(10),
+            engine,
+            unpack: engine,
+            busy: engine,
+        }
     }
 }
 
@@ -286,12 +290,15 @@ impl Client {
         if let Err(FrameError::TooLong { length }) = frame::encode(&first, &mut BytesMut::new()) {
             return Err(ClientError::TooLong { operation, node: self.node().clone(), length });
         }
-        let head = Request::post("/v1/exec")
-            .header(header::CONNECTION, "upgrade")
-            .header(header::UPGRADE, "stead-exec");
-        let upgrade = self.build(operation, head, empty())?;
-        let mut sender = self.connect_closing(operation, Closing::Abort).await?;
-        let response = self.send(operation, &mut sender, upgrade, self.timeouts.request).await?;
+        let request = || async {
+            let head = Request::post("/v1/exec")
+                .header(header::CONNECTION, "upgrade")
+                .header(header::UPGRADE, "stead-exec");
+            let upgrade = self.build(operation, head, empty())?;
+            let mut sender = self.connect_closing(operation, Closing::Abort).await?;
+            self.send(operation, &mut sender, upgrade, self.timeouts.request).await
+        };
+        let response = self.when_free(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(
                 self.protocol(operation, format!("expected HTTP status 101, got {}", response.status()))
@@ -314,7 +321,8 @@ impl Client {
     /// # Errors
     /// The agent responds with 404 if the path does not exist.
     pub async fn get_files_stream(&self, path: &str) -> Result<Chunks, ClientError> {
-        self.stream("read files", &format!("/v1/files?path={}", query::encode(path))).await
+        let target = format!("/v1/files?path={}", query::encode(path));
+        self.when_free(|| self.stream("read files", &target)).await
     }
 
     /// Writes a tar archive of the file or directory at `path` to `writer`, and returns its size in bytes.
@@ -345,60 +353,6 @@ impl Client {
             Ok(_) => Ok(true),
             Err(ClientError::Status { code: 400 | 404, .. }) => Ok(false),
             Err(e) => Err(e),
-        }
-    }
-
-    /// Extracts a tar archive into the directory `path`. The agent rejects entries that escape the directory.
-    ///
-    /// # Errors
-    /// Returns [`ClientError::Local`] if reading `tar` fails.
-    pub async fn put_files(&self, path: &str, tar: &mut (impl AsyncRead + Unpin)) -> Result<(), ClientError> {
-        let operation = "write files";
-        // Read the next chunk while the previous one is being sent.
-        let (chunks, receiver) = mpsc::channel::<io::Result<hyper::body::Frame<Bytes>>>(1);
-        let body = StreamBody::new(stream::unfold(receiver, |mut receiver| async move {
-            receiver.recv().await.map(|chunk| (chunk, receiver))
-        }));
-        let head = Request::put(format!("/v1/files?path={}", query::encode(path)))
-            .header(header::CONTENT_TYPE, "application/x-tar");
-        let request = self.build(operation, head, BodyExt::boxed_unsync(body))?;
-        let mut sender = self.connect(operation).await?;
-        let mut response = pin!(async {
-            match sender.send(request).await {
-                Ok(response) => self.check(operation, response).await,
-                Err(error) => Err(self.transport_error(operation, error)),
-            }
-        });
-        let feed = async {
-            let mut buffer = BytesMut::new();
-            loop {
-                buffer.reserve(CHUNK);
-                match tar.read_buf(&mut buffer).await {
-                    Ok(0) => return Ok(()),
-                    Ok(_) => {
-                        let chunk = hyper::body::Frame::data(buffer.split().freeze());
-                        if chunks.send(Ok(chunk)).await.is_err() {
-                            return Ok(());
-                        }
-                    }
-                    Err(source) => {
-                        // Abort the body with an error, so that the node does not treat a truncated archive as
-                        // complete.
-                        let _ =
-                            chunks.send(Err(io::Error::other("the client failed to read the archive"))).await;
-                        return Err(ClientError::Local { operation, node: self.node().clone(), source });
-                    }
-                }
-            }
-        };
-        tokio::select! {
-            early = &mut response => return early.map(drop),
-            fed = feed => fed?,
-        }
-        drop(chunks);
-        match timeout(self.timeouts.unpack, response).await {
-            Ok(response) => response.map(drop),
-            Err(_) => Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())),
         }
     }
 

@@ -11,15 +11,20 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::{
     error::Error as StdError,
     io,
+    ops::Range,
     sync::{PoisonError, atomic::Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 use stead_http::{
     client::{Connection, read_body},
     proxy::set_keepalive,
 };
 use stead_spec::agent::{ErrorBody, FIRST_PROTOCOL, PROTOCOL, PROTOCOL_HEADER};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    io::BufReader,
+    net::TcpStream,
+    time::{sleep, timeout},
+};
 
 /// Maximum size of a JSON response, in bytes. A node status with 500 timeline events is about 50 KiB, and the instance
 /// list of a large cluster can reach a few MiB.
@@ -30,6 +35,8 @@ const MAX_IDLE: usize = 2;
 const NO_ROUTE: &str = "no such path in the agent API";
 /// Response timeout on a reused connection. It is short because the node may be gone, and a retry is cheap.
 const REUSED_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a busy node is asked again. It grows with the time that has been waited.
+const BUSY_PAUSE: Range<Duration> = Duration::from_millis(20)..Duration::from_secs(1);
 
 /// How a connection closes when it is dropped or this process is killed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,6 +109,24 @@ impl Client {
         Ok(Chunks { operation, client: self.clone(), body: response.into_body() })
     }
 
+    /// Repeats a request while the node refuses it for being busy. No connection is held in between, because their number is
+    /// limited too.
+    pub(super) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T, ClientError> {
+        let began = Instant::now();
+        loop {
+            match Box::pin(request()).await {
+                Err(ClientError::Status { code: 503, body, .. }) if began.elapsed() < self.timeouts.busy => {
+                    tracing::debug!("{}: waiting, because {}", self.node(), body.error);
+                    sleep((began.elapsed() / 4).clamp(BUSY_PAUSE.start, BUSY_PAUSE.end)).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
     /// Fails if the agent has an earlier protocol, in which it would ignore the options that protect a member's instances.
     pub(super) async fn require_current_protocol(&self, operation: &'static str) -> Result<(), ClientError> {
         let request = self.build(operation, Request::get("/v1/status"), empty())?;
@@ -144,7 +169,7 @@ impl Client {
             let tcp = dialer.dial(*address).await.map_err(|e| self.unreachable(operation, e))?;
             configure_socket(&tcp, closing).map_err(|e| self.unreachable(operation, e))?;
             let stream = tls
-                .connect(name.clone(), tcp)
+                .connect(name.clone(), BufReader::with_capacity(crate::tls::READ_BUFFER_BYTES, tcp))
                 .await
                 .map_err(|error| self.transport_error(operation, error))?;
             if let Some(validity) = stream.get_ref().1.peer_certificates().and_then(crate::tls::validity) {

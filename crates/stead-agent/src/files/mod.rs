@@ -3,6 +3,7 @@
 //! Both sides use this module to pack a directory tree, and to unpack an archive without writing outside the target
 //! directory. Transferring the archive is left to the caller.
 
+pub mod chunks;
 pub mod pack;
 pub mod unpack;
 

@@ -12,12 +12,15 @@ use rustix::fs::{OFlags, fstatfs, statfs};
 use std::{
     ffi::OsStr,
     fs::{self, File, Metadata},
-    io::{self, Read, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 use tar::{Builder, EntryType, Header, HeaderMode};
 
+/// A tar archive pads each file to a multiple of this.
+const BLOCK_BYTES: usize = 512;
+const READ_BYTES: u64 = 128 << 10;
 /// Maximum size of a file on a pseudo-filesystem, in bytes. Such files report meaningless sizes, so they are read into
 /// memory before their header is written. The largest useful one is /proc/kallsyms, at about 10 MiB.
 const MAX_PSEUDO_FILE: u64 = 64 << 20;
@@ -179,7 +182,15 @@ impl<W: Write> Packer<W> {
         }
         header.set_size(size);
         let mut content = PaddedReader { file, remaining: size, failed: None };
-        self.0.append_data(&mut header, name, &mut content)?;
+        self.0.append_data(&mut header, name, io::empty())?;
+        // The builder would read the file 8 KiB at a time.
+        let mut reader = BufReader::with_capacity(size.min(READ_BYTES) as usize, &mut content);
+        while let data @ [_, ..] = reader.fill_buf()? {
+            let length = data.len();
+            self.0.get_mut().write_all(data)?;
+            reader.consume(length);
+        }
+        self.0.get_mut().write_all(&[0; BLOCK_BYTES][..size.wrapping_neg() as usize % BLOCK_BYTES])?;
         match content.failed {
             Some(e) => self.skip(name, &format!("{e}; the rest of the file was filled with zeros")),
             None => Ok(()),

@@ -487,13 +487,14 @@ impl Destination<'_> {
         size: u64,
         failed: &dyn Fn(io::Error) -> UnpackError,
     ) -> Result<(), UnpackError> {
-        let mut buffer = vec![0; CHUNK];
-        let mut left = size;
+        let mut buffer = vec![0; size.min(CHUNK as u64) as usize];
+        let (mut left, mut ends_in_hole) = (size, false);
         while left > 0 {
             let want = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
             let chunk = buffer.get_mut(..want).unwrap_or_default();
             entry.read_exact(chunk).map_err(UnpackError::Read)?;
-            if want == CHUNK && chunk.iter().all(|b| *b == 0) {
+            ends_in_hole = want == CHUNK && chunk.iter().all(|b| *b == 0);
+            if ends_in_hole {
                 file.seek_relative(CHUNK as i64).map_err(failed)?;
             } else {
                 file.write_all(chunk).map_err(failed)?;
@@ -501,7 +502,9 @@ impl Destination<'_> {
             left -= want as u64;
         }
         // Seeking alone does not extend the file, so a trailing hole needs an explicit length.
-        file.set_len(size).map_err(failed)?;
+        if ends_in_hole {
+            file.set_len(size).map_err(failed)?;
+        }
         let header = entry.header();
         let set = || -> Result<(), Errno> {
             if self.owner {

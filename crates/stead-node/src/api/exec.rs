@@ -26,7 +26,7 @@ use stead_init::sys::{
 };
 use stead_spec::agent::ExecExit;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, unix::AsyncFd},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, Interest, unix::AsyncFd},
     net::{TcpStream, UnixStream},
     sync::{mpsc, oneshot, watch},
     time::timeout,
@@ -35,7 +35,7 @@ use tokio_rustls::server::TlsStream;
 
 /// Timeout for the client's first frame, which carries the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of frames (up to 16 KiB each) queued for the client. One is enough to overlap reading with sending.
+/// Number of frames (up to 64 KiB each) queued for the client. One is enough to overlap reading with sending.
 const QUEUE: usize = 1;
 /// Grace period between SIGHUP and SIGKILL.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
@@ -46,10 +46,10 @@ const LINGER: Duration = Duration::from_secs(2);
 /// Serves one upgraded `exec` connection until it closes.
 pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
     // Every connection of this server has one of these types. A `UnixStream` carries vsock.
-    match upgraded.downcast::<TokioIo<TlsStream<TcpStream>>>() {
+    match upgraded.downcast::<TokioIo<TlsStream<BufReader<TcpStream>>>>() {
         Ok(parts) => serve_stream(parts.io.into_inner(), &parts.read_buf, reaper).await,
         Err(upgraded) => {
-            if let Ok(parts) = upgraded.downcast::<TokioIo<TlsStream<UnixStream>>>() {
+            if let Ok(parts) = upgraded.downcast::<TokioIo<TlsStream<BufReader<UnixStream>>>>() {
                 serve_stream(parts.io.into_inner(), &parts.read_buf, reaper).await;
             }
         }
@@ -57,11 +57,11 @@ pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
 }
 
 /// `received` is the data that was read together with the upgrade request.
-async fn serve_stream<S>(stream: TlsStream<S>, received: &[u8], reaper: Reaper)
+async fn serve_stream<S>(stream: TlsStream<BufReader<S>>, received: &[u8], reaper: Reaper)
 where
     S: AsyncRead + AsyncWrite + AsFd + Unpin,
 {
-    let watched = stream.get_ref().0.as_fd().try_clone_to_owned();
+    let watched = stream.get_ref().0.get_ref().as_fd().try_clone_to_owned();
     let (mut reader, mut writer) = tokio::io::split(stream);
     let disconnected = async {
         match watched {

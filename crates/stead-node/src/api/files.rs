@@ -7,28 +7,24 @@ use super::{
     response,
     response::{ApiError, ApiResult},
 };
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::BodyExt;
 use hyper::{StatusCode, body::Incoming};
-use std::{
-    io,
-    io::{Read, Write},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use stead_agent::files::{
+    chunks::{ChunkReader, ChunkWriter},
+    pack, unpack,
 };
-use stead_agent::files::{pack, unpack};
 use tokio::{
-    runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     time::timeout,
 };
 
-/// Number of chunks queued per transfer.
-const QUEUE: usize = 2;
-/// Size of a chunk sent to the client, in bytes.
-const CHUNK: usize = 64 * 1024;
+/// The number of chunks that wait to be sent.
+const SEND_QUEUE: usize = 2;
+/// The number of received chunks that wait to be unpacked. Most are one TLS record of 16 KiB.
+const RECEIVE_QUEUE: usize = 32;
 /// A transfer is aborted if the client neither sends nor receives a chunk for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// After an error, the rest of the upload is read and discarded, so that the client receives the error instead of a
@@ -39,9 +35,9 @@ const DISCARD_LIMIT: usize = 64 << 20;
 /// Streams a file or directory tree as a tar archive.
 pub async fn get(path: String, transfers: &Arc<Semaphore>) -> ApiResult {
     let permit = permit(transfers)?;
-    let (chunks, receiver) = mpsc::channel::<io::Result<Bytes>>(QUEUE);
+    let (chunks, receiver) = mpsc::channel(SEND_QUEUE);
     let (found, exists) = oneshot::channel();
-    let runtime = Handle::current();
+    let writer = ChunkWriter::new(chunks, STALL_TIMEOUT);
     spawn("pack", permit, move || {
         let source = match pack::Source::find(PathBuf::from(path)) {
             Ok(source) => source,
@@ -50,10 +46,7 @@ pub async fn get(path: String, transfers: &Arc<Semaphore>) -> ApiResult {
         if found.send(Ok(())).is_err() {
             return;
         }
-        let mut writer = ChunkWriter { runtime, chunks, buffer: BytesMut::new() };
-        if let Err(e) = source.pack(&mut writer).and_then(|()| writer.flush()) {
-            let _ = writer.send(Err(e));
-        }
+        writer.run(|writer| source.pack(writer));
     })?;
     match exists.await {
         Ok(Ok(())) => {}
@@ -74,10 +67,10 @@ pub async fn get(path: String, transfers: &Arc<Semaphore>) -> ApiResult {
 /// Unpacks the uploaded tar archive into a directory.
 pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -> ApiResult {
     let permit = permit(transfers)?;
-    let (chunks, receiver) = mpsc::channel(QUEUE);
+    let (chunks, receiver) = mpsc::channel(RECEIVE_QUEUE);
     let (done, result) = oneshot::channel();
     spawn("unpack", permit, move || {
-        let mut reader = ChunkReader { chunks: receiver, chunk: Bytes::new() };
+        let mut reader = ChunkReader::new(receiver);
         let _ = done.send(
             unpack::Target::open(PathBuf::from(path)).and_then(|t| t.unpack(&mut reader, unpack::Top::Kept)),
         );
@@ -160,56 +153,4 @@ fn api_error(error: &io::Error) -> ApiError {
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
     ApiError::new(status, error.to_string())
-}
-
-/// Adapts the response channel to blocking `Write`.
-struct ChunkWriter {
-    runtime: Handle,
-    chunks: mpsc::Sender<io::Result<Bytes>>,
-    buffer: BytesMut,
-}
-
-impl ChunkWriter {
-    fn send(&self, chunk: io::Result<Bytes>) -> io::Result<()> {
-        // The timer must be created inside the runtime.
-        match self.runtime.block_on(async { timeout(STALL_TIMEOUT, self.chunks.send(chunk)).await }) {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(io::ErrorKind::BrokenPipe.into()),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        }
-    }
-}
-
-impl Write for ChunkWriter {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.buffer.extend_from_slice(data);
-        if self.buffer.len() >= CHUNK {
-            self.flush()?;
-        }
-        Ok(data.len())
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        let chunk = self.buffer.split().freeze();
-        if chunk.is_empty() { Ok(()) } else { self.send(Ok(chunk)) }
-    }
-}
-
-/// Adapts the request channel to blocking `Read`.
-struct ChunkReader {
-    chunks: mpsc::Receiver<io::Result<Bytes>>,
-    chunk: Bytes,
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() {
-            match self.chunks.blocking_recv() {
-                None => return Ok(0),
-                Some(chunk) => self.chunk = chunk?,
-            }
-        }
-        let n = self.chunk.len().min(out.len());
-        self.chunk.copy_to_slice(out.get_mut(..n).unwrap_or_default());
-        Ok(n)
-    }
 }

@@ -30,7 +30,7 @@ use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use stead_agent::Identity;
+use stead_agent::{Identity, tls::READ_BUFFER_BYTES};
 use stead_http::{
     limiter::{HandshakeLimiter, Permit},
     proxy::{close_gracefully, set_keepalive},
@@ -38,18 +38,18 @@ use stead_http::{
 };
 use stead_spec::node::AgentSpec;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncWrite, BufReader},
     net::TcpListener,
     sync::Semaphore,
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
 
-/// Maximum number of connections that are served. Each uses up to about 50 KiB for short requests. Further clients wait.
+/// Maximum number of connections that are served. Each uses up to about 110 KiB for short requests. Further clients wait.
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum number of unauthenticated connections. Any peer can keep such a connection open for up to
 /// [`HANDSHAKE_TIMEOUT`].
-const MAX_HANDSHAKES: usize = 32;
+const MAX_HANDSHAKES: usize = 128;
 /// Timeout for the TLS handshake, which takes about 100 ms on an emulated node.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a rejected client to close its connection.
@@ -141,11 +141,12 @@ impl Server {
         let Self { handle, api, connections } = self;
         let Some(acceptor) = handle.certificate().config().map(TlsAcceptor::from) else { return };
         clock::check(&handle);
+        let accepted = acceptor.accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream)).into_fallible();
         let handshake = async {
-            match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await.ok()? {
+            match timeout(HANDSHAKE_TIMEOUT, accepted).await.ok()? {
                 Ok(stream) => Some(stream),
                 Err((_, rejected)) => {
-                    reject(rejected).await;
+                    reject(rejected.into_inner()).await;
                     None
                 }
             }

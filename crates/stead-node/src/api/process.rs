@@ -34,8 +34,8 @@ use tokio::{
     time::timeout,
 };
 
-/// Bytes per read: the size of a TLS record.
-const CHUNK: usize = 16 * 1024;
+/// Bytes per read: the most that one frame holds.
+const CHUNK: usize = 64 * 1024;
 /// How long to wait for the last terminal output after the command exits. The output can be late, because it passes
 /// through a kernel worker thread.
 const TTY_GRACE: Duration = Duration::from_millis(100);

@@ -280,14 +280,21 @@ async fn commands_run_concurrently_up_to_the_limit() {
         assert_eq!(s.output().next().await.unwrap(), Some(Event::Stdout(format!("{n}\n").into())));
         sessions.push(s);
     }
-    let error = node.client.exec(&request(&["true"])).await.unwrap_err();
+    let impatient =
+        node.client.with_timeouts(stead_agent::Timeouts { busy: Duration::ZERO, ..Default::default() });
+    let error = impatient.exec(&request(&["true"])).await.unwrap_err();
     assert_eq!(super::code(&error), 503);
+    let patient = node.client.clone();
+    let waiting = tokio::spawn(async move { patient.exec(&request(&["true"])).await });
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    assert!(!waiting.is_finished());
     for (n, mut s) in sessions.into_iter().enumerate().rev() {
         s.input().stdin(format!("hello {n}")).await.unwrap();
         s.input().close_stdin().await.unwrap();
         let result = collect_output(s.output()).await;
         assert_eq!((result.stdout, result.exit.code), (format!("hello {n}"), n as i32));
     }
+    assert_eq!(collect_output(waiting.await.unwrap().unwrap().output()).await.exit.code, 0);
     // The slots are released once the node sees the connections close.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(sh(&node, "exit 4").await.exit.code, 4);

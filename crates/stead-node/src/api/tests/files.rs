@@ -256,14 +256,16 @@ async fn disconnect_releases_the_transfer_slot() {
     for _ in 0..4 {
         held.push(node.client.get_files_stream(big.to_str().unwrap()).await.unwrap());
     }
-    let busy = node.client.get_files_stream(big.to_str().unwrap()).await.unwrap_err();
+    let timeouts = stead_agent::Timeouts { busy: std::time::Duration::ZERO, ..Default::default() };
+    let busy = node.client.with_timeouts(timeouts).get_files_stream(big.to_str().unwrap()).await.unwrap_err();
     assert_eq!(code(&busy), 503);
-    drop(held);
-    for _ in 0..300 {
-        if node.client.get_files_stream("/etc/hostname").await.is_ok() {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    panic!("the transfer slots were not released");
+    // An upload waits for a slot, and loses nothing of its archive to the refused attempts.
+    let archive = tar(&[("late", EntryType::Regular, None, &vec![7; 1 << 20])]);
+    let release = async {
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        assert!(!node.dir.path().join("late").exists());
+        drop(held);
+    };
+    tokio::join!(put(&node, node.dir.path(), &archive), release).0.unwrap();
+    assert!(fs::read(node.dir.path().join("late")).unwrap() == vec![7; 1 << 20]);
 }

@@ -9,6 +9,7 @@ use crate::{
     naming::{NodeList, default_cluster, report_failures},
 };
 use clap::Args;
+use futures_util::stream;
 use std::{
     ffi::{OsStr, OsString},
     fs,
@@ -17,10 +18,13 @@ use std::{
     io::{Seek, SeekFrom},
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 use stead_agent::{
     Client, ClientError,
     files::{
+        chunks::ChunkWriter,
         pack::{Packer, Source},
         unpack::{Target, Top, UnpackError, is_tree},
     },
@@ -28,6 +32,7 @@ use stead_agent::{
 use stead_cluster::{Record, access::remote};
 use stead_core::{ClusterName, NodeName};
 use stead_standalone::Detached;
+use tokio::sync::mpsc;
 
 /// Copy files between this host and nodes.
 ///
@@ -390,31 +395,28 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
             several,
         )
         .map_err(|reason| Error::bad_input(format!("{} {reason} on {}", to.path, client.node())))?;
-        copies.push((shown, source, destination));
+        copies.push((source, destination));
     }
     // One archive is enough, because multiple sources always go into the same directory.
-    let mut spool = spool(app)?;
-    let mut packer = Packer::new(&mut spool);
-    let mut dir = PathBuf::from(&to.path);
-    for (shown, source, destination) in &copies {
-        let name = match destination {
-            Destination::Under(parent, name) => {
-                dir.clone_from(parent);
-                name.as_os_str()
-            }
-            Destination::Into(_) => OsStr::new("."),
-        };
-        packer.add(source, name).context(format!("cannot read {shown}"))?;
-    }
-    packer.finish()?;
-    spool.seek(SeekFrom::Start(0))?;
-    put(&client, &dir, spool).await
-}
-
-async fn put(client: &Client, dir: &Path, spool: File) -> Result<()> {
-    // The path came from a UTF-8 argument, so this is lossless.
-    let dir = dir.to_string_lossy();
-    client.put_files(&dir, &mut tokio::fs::File::from_std(spool)).await.map_err(failed)
+    let dir = match copies.first() {
+        Some((_, Destination::Under(parent, _))) => parent.to_string_lossy().into_owned(),
+        _ => to.path.clone(),
+    };
+    let pack = move |writer: &mut ChunkWriter| {
+        let mut packer = Packer::new(writer);
+        for (source, destination) in &copies {
+            let name = match destination {
+                Destination::Under(_, name) => name.as_os_str(),
+                Destination::Into(_) => OsStr::new("."),
+            };
+            packer.add(source, name)?;
+        }
+        packer.finish()
+    };
+    let (chunks, mut receiver) = mpsc::channel(2);
+    let writer = ChunkWriter::new(chunks, Duration::MAX);
+    thread::Builder::new().spawn(move || writer.run(pack))?;
+    client.put_chunks(&dir, stream::poll_fn(|context| receiver.poll_recv(context))).await.map_err(failed)
 }
 
 /// Returns whether a symlink in the last component of the path is followed. This is the case if the path ends in `/`,
