@@ -88,11 +88,12 @@ pub struct Access {
 impl Storage {
     /// Fetches what the instances of `project` can use.
     pub async fn fetch(client: &Client, project: &str) -> Result<Self, Error> {
-        let pools = client.storage_pools().await?;
+        let (pools, networks, project) =
+            tokio::try_join!(client.storage_pools(), client.networks(project), client.project(project))?;
         Ok(Self {
             shared: client.shared_pools(&pools).await?,
-            networks: client.networks(project).await?,
-            projects: vec![client.project(project).await?.value],
+            networks,
+            projects: vec![project.value],
             pools,
         })
     }

@@ -19,7 +19,7 @@ use crate::{
 };
 use futures_util::future::{join_all, try_join_all};
 use jiff::{SignedDuration, Timestamp};
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 use stead_core::instance::{IDENTITY, REPLICA_OF, UNIT, UNPROVEN};
 use stead_incus::{
     Client, Dialect,
@@ -87,9 +87,6 @@ pub async fn can_refresh(volumes: Volumes<'_>, unit: &Unit, replica: &Replica) -
         return Ok(false);
     };
     let (client, host) = (volumes.client, volumes.host(&unit.root.member).await?);
-    if damage(client, replica).await?.is_some() {
-        return Ok(false);
-    }
     let has_base = async |disk: &Disk| -> Result<bool, UnitError> {
         let recorded = client.disk_snapshots(disk).await?;
         let points = Vec::from_iter(recorded.iter().filter(|name| name.starts_with(point::PREFIX)));
@@ -106,7 +103,10 @@ pub async fn can_refresh(volumes: Volumes<'_>, unit: &Unit, replica: &Replica) -
                 _ => true,
             })
     };
-    Ok(try_join_all(unit.disks().iter().map(has_base)).await?.into_iter().all(|has_base| has_base))
+    let disks = unit.disks();
+    let (damage, bases) =
+        tokio::try_join!(damage(client, replica), try_join_all(disks.iter().map(has_base)))?;
+    Ok(damage.is_none() && bases.into_iter().all(|has_base| has_base))
 }
 
 /// Sends the changes since the replica's point. [`can_refresh`] must hold.
@@ -119,19 +119,22 @@ pub async fn refresh(
     let base = replica.record.point.clone().expect("a replica that can be refreshed has a point");
     let run = Run::new(volumes, unit, &replica.instance.name, &member).await?;
     let work = async {
-        await_idle(client, project_of(&unit.instance), &replica.instance.name).await?;
-        let boot = run.boots().await?;
+        let (idle, boot) =
+            tokio::join!(await_idle(client, project_of(&unit.instance), &replica.instance.name), run.boots());
+        idle?;
+        let boot = boot?;
         // The engine does not send a snapshot again that the replica lists, even if a power cut has damaged it.
-        tokio::try_join!(
+        let (.., older) = tokio::try_join!(
             try_join_all(
                 run.copies.iter().enumerate().map(|(index, disk)| delete_after(volumes, disk, &base, index))
             ),
             point::delete_except(volumes, &run.disks, Some(&base.name)),
+            run.users_snapshots(),
         )?;
         for disk in run.copies.iter().filter(|disk| disk.driver == "dir") {
             run.target.distrust_times(disk, base.taken - WRITEBACK).await?;
         }
-        let (point, pause) = run.take_point().await?;
+        let (point, pause) = run.take_point(older).await?;
         let sends = (0..run.disks.len()).map(|index| run.send(index, None));
         if let Err(error) = join_all(sends).await.into_iter().collect::<Result<(), _>>() {
             if run.is_up(&boot).await {
@@ -165,7 +168,7 @@ pub async fn create(
         // No instance has this name, so only volumes and files can remain from an earlier replica.
         copies::delete_disks(volumes, &run.copies[1..], &Evidence::Unused).await?;
         run.target.purge_disk(&run.copies[0], None, &Evidence::Unused).await?;
-        let (point, pause) = run.take_point().await?;
+        let (point, pause) = run.take_point(run.users_snapshots().await?).await?;
         // The instance comes first, because it shows that the volumes exist.
         run.send(0, Some(&record)).await?;
         let sends = (1..run.disks.len()).map(|index| run.send(index, Some(&record)));
@@ -230,12 +233,17 @@ impl<'a> Run<'a> {
         Ok(setting[UNIT].clone())
     }
 
-    async fn take_point(&self) -> Result<(Point, Duration), UnitError> {
+    /// Returns the snapshots of each disk that are not points. Fails if the engine would damage a copy of the disks.
+    async fn users_snapshots(&self) -> Result<Vec<BTreeSet<String>>, UnitError> {
         let older = try_join_all(self.disks.iter().map(|disk| self.volumes.client.disk_snapshots(disk)));
         let (older, obstacle) = tokio::join!(older, self.source.copy_obstacle(&self.disks));
         obstacle?.map_or(Ok(()), |reason| Err(UnitError::Refused(reason)))?;
         let mut older = older?;
         older.iter_mut().for_each(|names| names.retain(|name| !name.starts_with(point::PREFIX)));
+        Ok(older)
+    }
+
+    async fn take_point(&self, older: Vec<BTreeSet<String>>) -> Result<(Point, Duration), UnitError> {
         let point = Point::new(self.unit, older);
         let pause = point::take(self.volumes.client, self.unit, &point.name).await?;
         hold::at("point-taken").await;

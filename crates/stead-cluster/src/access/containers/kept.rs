@@ -12,6 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_files::state;
+use tempfile::NamedTempFile;
 
 /// Returns the archives by their numbers.
 pub(super) fn list(layout: &Layout) -> BTreeMap<u64, PathBuf> {
@@ -23,20 +24,27 @@ pub(super) fn list(layout: &Layout) -> BTreeMap<u64, PathBuf> {
     entries.filter_map(|entry| numbered(entry.path())).collect()
 }
 
+/// Makes a durable copy of an archive, which is deleted unless it is passed to [`add`]. Blocks.
+pub(super) fn stage(layout: &Layout, mut archive: &fs::File) -> Result<NamedTempFile, ClusterError> {
+    let mut copy = || {
+        // Outside the directory of the archives, so that the remains of a killed command get into no snapshot.
+        let mut copy = NamedTempFile::new_in(layout.dir())?;
+        archive.rewind()?;
+        io::copy(&mut archive, copy.as_file_mut())?;
+        copy.as_file().sync_all().map(|()| copy)
+    };
+    copy().map_err(ClusterError::file("keep a copy of the image in", layout.dir()))
+}
+
 /// Blocks.
-pub(super) fn add(layout: &Layout, archive: &fs::File) -> Result<(), ClusterError> {
+pub(super) fn add(layout: &Layout, copy: NamedTempFile) -> Result<(), ClusterError> {
     let dir = layout.loaded_images();
     state::private_dir(&dir)?;
-    copy(layout, archive, &dir).map_err(ClusterError::file("keep a copy of the image in", &dir))?;
+    persist(layout, copy, &dir).map_err(ClusterError::file("keep a copy of the image in", &dir))?;
     remove_replaced(layout)
 }
 
-fn copy(layout: &Layout, mut archive: &fs::File, dir: &Path) -> io::Result<()> {
-    // Outside `dir`, so that the remains of a killed command get into no snapshot.
-    let mut copy = tempfile::NamedTempFile::new_in(layout.dir())?;
-    archive.rewind()?;
-    io::copy(&mut archive, copy.as_file_mut())?;
-    copy.as_file().sync_all()?;
+fn persist(layout: &Layout, mut copy: NamedTempFile, dir: &Path) -> io::Result<()> {
     loop {
         let number = list(layout).into_keys().next_back().unwrap_or_default() + 1;
         match copy.persist_noclobber(dir.join(format!("{number}.tar"))) {
@@ -83,7 +91,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let layout = Layout::new(state.path(), &"c".parse().unwrap());
         let load = |names: &[&str]| {
-            add(&layout, &archive(names)).unwrap();
+            add(&layout, stage(&layout, &archive(names)).unwrap()).unwrap();
             Vec::from_iter(list(&layout).into_keys())
         };
         assert_eq!(load(&["a:1", "b:1"]), [1]);

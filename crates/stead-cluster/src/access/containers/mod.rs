@@ -56,11 +56,20 @@ pub async fn load(
         events.node(agent.node(), "running", format!("{} imported", archives.len()));
         Ok(())
     });
-    ClusterError::all(join_all(loads).await.into_iter().filter_map(Result::err).collect())?;
-    for archive in archives {
+    let copies = async {
+        let mut copies = Vec::new();
+        for archive in archives {
+            let layout = host.any_layout(cluster);
+            let file = archive.file.try_clone().map_err(ClusterError::file("read", &archive.label))?;
+            copies.push(blocking("copy the image", move || kept::stage(&layout, &file)).await??);
+        }
+        Ok::<_, ClusterError>(copies)
+    };
+    let (loaded, copies) = tokio::join!(join_all(loads), copies);
+    ClusterError::all(loaded.into_iter().filter_map(Result::err).collect())?;
+    for copy in copies? {
         let layout = host.any_layout(cluster);
-        let file = archive.file.try_clone().map_err(ClusterError::file("read", &archive.label))?;
-        blocking("keep the image", move || kept::add(&layout, &file)).await??;
+        blocking("keep the image", move || kept::add(&layout, copy)).await??;
     }
     Ok(nodes)
 }

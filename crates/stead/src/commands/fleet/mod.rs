@@ -234,13 +234,13 @@ impl Target {
 
     /// Like [`Self::health`], with the slower checks.
     async fn full_health(&self, app: &App, shell: &ShellArgument, policy: &Policy) -> Result<Health> {
-        let health = self.health(app, shell).await?;
-        Ok(Box::pin(self.resolve(app).inspect(
-            health,
-            shell.options(app, self.cluster.as_ref()),
-            Some(policy),
-        ))
-        .await)
+        Ok(self.inspect(app, shell, policy, self.health(app, shell).await?).await)
+    }
+
+    /// Adds the slower checks to the result of [`Self::health`].
+    async fn inspect(&self, app: &App, shell: &ShellArgument, policy: &Policy, health: Health) -> Health {
+        let shell = shell.options(app, self.cluster.as_ref());
+        Box::pin(self.resolve(app).inspect(health, shell, Some(policy))).await
     }
 
     fn hosts<'a>(&'a self, app: &'a App, argument: &'a ShellArgument, shell: &'a dyn Shell) -> Hosts<'a> {

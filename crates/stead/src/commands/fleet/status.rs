@@ -89,12 +89,18 @@ async fn load_overview(
     policy: &Policy,
     on_wait: &dyn Fn(String),
 ) -> Result<Overview> {
-    let health = how.target.full_health(app, &how.shell, policy).await?;
+    let (target, shell) = (&how.target, &how.shell);
+    let health = target.health(app, shell).await?;
     // Without a quorum, only the health report is available, so no plan is computed.
-    let planned = match health.quorum.holds {
-        Some(true) => Some(how.compute(app, &how.target.client(app).await?, policy, on_wait).await?),
-        _ => None,
+    let has_quorum = health.quorum.holds == Some(true);
+    let plan = async {
+        Ok::<_, Error>(match has_quorum {
+            true => Some(Box::pin(how.compute(app, &target.client(app).await?, policy, on_wait)).await?),
+            false => None,
+        })
     };
+    let (health, planned) = tokio::join!(target.inspect(app, shell, policy, health), plan);
+    let planned = planned?;
     let planned = planned.as_ref().map(|planned| (planned, policy));
     Ok(Overview::new(name(&how.target), Timestamp::now(), health, planned))
 }
