@@ -27,6 +27,21 @@ pub fn seconds<T>(f: impl FnOnce() -> Result<T>) -> Result<f64> {
     Ok(started.elapsed().as_secs_f64())
 }
 
+/// Like [`seconds`], in milliseconds.
+pub fn milliseconds<T>(f: impl FnOnce() -> Result<T>) -> Result<f64> {
+    Ok(seconds(f)? * 1e3)
+}
+
+/// Returns a bash script that runs `script` and prints how many milliseconds that took.
+pub fn timed(script: &str) -> String {
+    format!("began=${{EPOCHREALTIME/./}}\n{script}\necho $((${{EPOCHREALTIME/./}} - began))e-3")
+}
+
+/// Returns the number that a program has printed.
+pub fn number(printed: &str) -> Result<f64> {
+    printed.trim().parse().with_context(|| format!("expected a number, got {printed:?}"))
+}
+
 /// Returns the medians of two measurements. The runs are interleaved, so that background load affects both equally.
 pub fn interleaved(
     runs: usize,

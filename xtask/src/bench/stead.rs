@@ -98,6 +98,21 @@ impl Cluster<'_> {
         seconds(|| output(&mut self.bench.stead(["down", self.name, "--if-exists"])))
     }
 
+    /// Runs `stead` in the directory of the cluster file.
+    pub fn run(&self, arguments: &[&str]) -> Result<String> {
+        output(self.bench.stead(arguments).current_dir(self.dir()))
+    }
+
+    /// Runs a bash script on a node.
+    pub fn on(&self, node: &str, script: &str) -> Result<String> {
+        self.run(&["exec", "-T", self.name, node, "--", "bash", "-ec", script])
+    }
+
+    /// Runs a bash script on this host, in the directory of the cluster file.
+    pub fn on_host(&self, script: &str) -> Result<String> {
+        output(Command::new("bash").args(["-eo", "pipefail", "-c", script]).current_dir(self.dir()))
+    }
+
     /// Returns the parsed output of `stead status --json`.
     pub fn status(&self) -> Result<Value> {
         let text = output(&mut self.bench.stead(["status", self.name, "--json"]))?;

@@ -7,14 +7,7 @@ use crate::bench::{
     stead::Cluster,
 };
 use anyhow::{Context, Result};
-use std::{
-    env, fs,
-    io::{self, Read},
-    path::{Path, PathBuf},
-    process::Command,
-    thread::sleep,
-    time::Duration,
-};
+use std::{env, fs, path::Path, process::Command, thread::sleep, time::Duration};
 use stead_os::command::find;
 
 /// Each figure's name, unit and bounds, in the order of [`life_cycle`].
@@ -132,7 +125,7 @@ impl Drop for Kind<'_> {
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     bench.image("kubernetes-node")?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
-    let archive = random_image(bench, dir.path())?;
+    let archive = super::image_load::random_image(bench, dir.path(), IMAGE_BYTES)?;
     let stead = Stead(bench, bench.cluster(NAME, FILE)?);
     let kind = Kind::new(dir.path())?;
     // A first start pulls kind's node image and warms the page cache.
@@ -171,19 +164,4 @@ fn await_dns(tool: &dyn Tool) -> Result<()> {
     (0..KIND_NODES.len()).try_for_each(|node| {
         output(tool.exec(node).args(["timeout", "180", "bash", "-c", AWAIT_DNS, "dns", &address])).map(drop)
     })
-}
-
-/// Writes the archive of a container image with one incompressible file.
-fn random_image(bench: &Bench, dir: &Path) -> Result<PathBuf> {
-    fs::create_dir(dir.join("root"))?;
-    let mut random = fs::File::open("/dev/urandom")?.take(IMAGE_BYTES);
-    io::copy(&mut random, &mut fs::File::create(dir.join("root/data"))?)?;
-    let recipe = "name: random\nkind: container\nbase: scratch\noverlays: [root]\n";
-    fs::write(dir.join("random.yaml"), recipe)?;
-    for arguments in [&["build", "random.yaml"][..], &["export", "random", "-o", "random.tar"]] {
-        output(
-            bench.stead(["image"]).args(arguments).current_dir(dir).env("STEAD_STATE_DIR", dir.join("state")),
-        )?;
-    }
-    Ok(dir.join("random.tar"))
 }

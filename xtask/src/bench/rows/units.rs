@@ -1,10 +1,10 @@
 //! Replicates, moves, backs up and restores a container with a custom volume. The baselines use the engine's client.
 //!
-//! The volume has one random file. Before each run, 1 % of its pages of 8 KiB are rewritten.
+//! The container runs Debian. Its volume has one random file. Before each run, 1 % of its pages of 8 KiB are rewritten.
 
 use crate::bench::{
     Bench,
-    measure::{interleaved, median, output, seconds},
+    measure::{interleaved, median, output, repeated, seconds},
     row::{Bounds, Row},
     stead::Cluster,
 };
@@ -17,11 +17,13 @@ use std::{
     os::unix::fs::FileExt,
     process::Command,
 };
-use stead_testkit::{image, random::Random};
+use stead_testkit::random::Random;
 
 const NAME: &str = "bench-units";
 const CLUSTER: &str = "image: incus-node\nnodes: 2\nmachine:\n  backend: namespace\n  \
                        disks: [{ name: pool, size: 24GiB, role: storage }, { name: data, size: 32GiB, role: data }]\nengine: incus\noverlays: [overlay]\n";
+/// The downtime that Stead reports also lasts until the instance has its address.
+const AWAIT_ADDRESS: &str = "until incus list '^db$' -c 4 -f csv | grep -q .; do sleep 0.1; done";
 const PAGE: u64 = 8 << 10;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -37,10 +39,13 @@ fn measure(bench: &Bench, megabytes: u64, runs: usize) -> Result<Vec<Row>> {
     bench.image("incus-node")?;
     let files = cluster.dir().join("overlay/srv");
     fs::create_dir_all(&files).context("cannot create the overlay")?;
-    image::tiny(&files, "units").context("cannot create the container's image")?;
+    bench.image("debian-12")?;
+    for (part, path) in bench.artifacts("debian-12")? {
+        fs::copy(path, files.join(part)).context("cannot copy the container's image")?;
+    }
     cluster.up()?;
     let site = Site { bench, cluster: &cluster, bytes: megabytes * 1_000_000, runs, changes: Cell::new(0) };
-    site.on("node1", "incus image import /srv/units-metadata.tar /srv/units-rootfs.tar --alias units")?;
+    site.on("node1", "incus image import /srv/metadata /srv/rootfs --alias units")?;
     site.sh("for n in 1 2; do incus storage create plain dir --target node$n; done; incus storage create plain dir")?;
     site.fleet(&["backup-instances", "--init"])?;
     let mut rows = site
@@ -94,7 +99,7 @@ impl Site<'_> {
         self.sh(&format!(
             "incus launch units db --target node1 -s {pool} </dev/null; incus storage volume create {pool} data --target node1 </dev/null
              incus config device add db data disk pool={pool} source=data path=/srv
-             incus exec db -- sh -c 'head -c {} /dev/urandom >/srv/table; busybox sync /srv/table' </dev/null",
+             incus exec db -- sh -c 'head -c {} /dev/urandom >/srv/table; sync /srv/table' </dev/null",
             self.bytes
         ))?;
         let done = work()?;
@@ -230,17 +235,24 @@ impl Site<'_> {
             self.time("default", &format!(
                 "incus stop db; incus config device remove db data
                  incus storage volume move default/data default/data --target {from} --destination-target {to}
-                 incus move db --target {to}; incus config device add db data disk pool=default source=data path=/srv; incus start db"
+                 incus move db --target {to}; incus config device add db data disk pool=default source=data path=/srv; incus start db
+                 {AWAIT_ADDRESS}"
             ))
         };
         let (ours, theirs) = interleaved(self.runs, rebalanced, by_hand)?;
-        Ok(vec![Row::against(
-            "downtime of a move on btrfs, against stop, move both and start",
-            "s",
-            ours,
-            theirs,
-            Bounds::limit(0.25),
-        )])
+        let restart = repeated(self.runs, || {
+            self.time("default", &format!("incus stop db; incus start db; {AWAIT_ADDRESS}"))
+        })?;
+        Ok(vec![
+            Row::against(
+                "downtime of a move on btrfs, against stop, move both and start",
+                "s",
+                ours,
+                theirs,
+                Bounds::limit(0.25),
+            ),
+            Row::against("the same, against only stop and start", "s", ours, restart, Bounds::limit(2.0)),
+        ])
     }
 
     fn backups(&self) -> Result<Vec<Row>> {
