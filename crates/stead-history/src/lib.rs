@@ -4,6 +4,7 @@
 
 mod assertions;
 mod edn;
+mod error;
 mod event;
 #[cfg(test)]
 mod fixtures;
@@ -15,11 +16,11 @@ mod services;
 mod stored;
 
 pub use assertions::{Assertion, AssertionKind, AssertionLog};
+pub use error::RecordError;
 pub use numbers::restore as restore_numbers;
 pub use operation::{Action, Operation, Outcome};
 pub use operation::{NULL, shown};
 pub use operations::Operations;
-pub use recorder::RecordError;
 pub use recorder::{Line, MAX_LINE_BYTES, Recorder};
 pub use services::StuckCause;
 pub use services::{Exit, LogMatch, LogSearch, Services, Start, Stuck};
@@ -33,6 +34,9 @@ use stead_spec::faults::Fault;
 const SCHEMA: u32 = 1;
 /// The size limit for a stored history. A recorder stays below it.
 pub const MAX_BYTES: u64 = 512 << 20;
+const MAX_OPERATIONS: usize = 1_000_000;
+/// The limit for all lines together. It leaves room for the keys that a stored operation adds.
+const MAX_RECORDED_BYTES: usize = MAX_BYTES as usize / 2;
 /// How long after its suspension the lines of a workload may still arrive.
 const SUSPENSION_DELAY_US: u64 = 1_000_000;
 

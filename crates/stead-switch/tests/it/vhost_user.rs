@@ -287,9 +287,9 @@ fn tso_frames_pass_unsegmented_between_capable_machines() {
         data.extend(&packet[54..]);
     }
     assert_eq!(data, sent[54..]);
-    // A link with faults also segments frames.
+    // A link with a fault other than a delay also segments frames.
     b.receive();
-    let slow = Change { delay_us: Some(1000), ..Change::default() };
+    let slow = Change { rate_bits: Some(1_000_000_000), ..Change::default() };
     switch.fault(2, &[Direction::To], slow);
     let (header, sent) = tso_frame(1, 2, 4000);
     a.send(&header, &sent);

@@ -90,6 +90,7 @@ mod tests {
     fn an_archive_is_kept_until_all_its_images_are_replaced() {
         let state = tempfile::tempdir().unwrap();
         let layout = Layout::new(state.path(), &"c".parse().unwrap());
+        fs::create_dir_all(layout.dir()).unwrap();
         let load = |names: &[&str]| {
             add(&layout, stage(&layout, &archive(names)).unwrap()).unwrap();
             Vec::from_iter(list(&layout).into_keys())

@@ -207,7 +207,8 @@ impl<'a> Key<'a> {
         let mut sources: HashMap<&IValue, Vec<&Operation>> = HashMap::new();
         for change in self.changes() {
             if let Some(value) = change.written() {
-                sources.entry(value).or_default().push(change);
+                // Most values are written once.
+                sources.entry(value).or_insert_with(|| Vec::with_capacity(1)).push(change);
             }
         }
         sources

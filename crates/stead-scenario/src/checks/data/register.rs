@@ -80,7 +80,7 @@ fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a IValue, Ve
             _ => u64::MAX,
         };
         let mut stored_by_us = 0;
-        let mut sources = Vec::new();
+        let mut sources = Vec::with_capacity(changes.len());
         for change in changes {
             let end_us = change.acknowledged_us().unwrap_or(u64::MAX).min(seen_us);
             stored_by_us = stored_by_us.max(end_us);

@@ -3,6 +3,7 @@
 //! The histories come from a simulated store with two replicas. It is correct, apart from rare mistakes, so that a
 //! verdict usually hangs on one detail.
 
+use super::definitions::item;
 use super::{definitions, notation::scenario};
 use crate::{
     checks::{Verdict, judge},
@@ -63,7 +64,9 @@ impl Store {
             "write" => operation.value.clone(),
             "delete" => IValue::NULL,
             "add" => current.as_array().into_iter().flatten().chain([&operation.value]).cloned().collect(),
-            "cas" if (operation.value[0] == current) != is_mistake => operation.value[1].clone(),
+            "cas" if (*item(&operation.value, 0) == current) != is_mistake => {
+                item(&operation.value, 1).clone()
+            }
             "cas" if operation.outcome == Outcome::Ok => {
                 operation.outcome = Outcome::Fail;
                 return;

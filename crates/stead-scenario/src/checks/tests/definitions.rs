@@ -33,18 +33,22 @@ fn is_change(operation: &Operation) -> bool {
 fn stored(change: &Operation) -> &IValue {
     match change.f.as_str() {
         "delete" => &crate::history::NULL,
-        "cas" => &change.value[1],
+        "cas" => item(&change.value, 1),
         _ => &change.value,
     }
 }
 
 /// Returns what a successful read or `cas` found.
 fn found(operation: &Operation) -> &IValue {
-    if operation.f.as_str() == "cas" { &operation.value[0] } else { &operation.value }
+    if operation.f.as_str() == "cas" { item(&operation.value, 0) } else { &operation.value }
 }
 
 fn is_final(read: &Operation, history: &History) -> bool {
     !read.may_lag && read.start_us >= history.stopped_us
+}
+
+pub(super) fn item(value: &IValue, index: usize) -> &IValue {
+    value.as_array().and_then(|list| list.get(index)).unwrap_or(&crate::history::NULL)
 }
 
 fn list(value: &IValue) -> Vec<&IValue> {
@@ -175,7 +179,7 @@ impl<'a> Key<'a> {
                         && values.iter().all(|value| elements.contains(value))
                 }
                 "read" => next.value == *latest,
-                "cas" => (next.value[0] == *latest) != is_refused(next),
+                "cas" => (*item(&next.value, 0) == *latest) != is_refused(next),
                 _ => true,
             };
             let rest = [&remaining[..index], &remaining[index + 1..]].concat();
