@@ -2,6 +2,8 @@
 //!
 //! Over TCP, the request is an HTTP GET. A server of another protocol only has to answer with a line.
 
+use rustix::io::Errno;
+use socket2::{Domain, Socket, Type};
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -38,10 +40,15 @@ pub(super) async fn connect_udp(to: SocketAddr) -> io::Result<UdpSocket> {
 
 /// The connection ends with a reset. After an orderly close, its port would stay in use for a minute, so that the node would
 /// run out of ports after about 28,000 connections.
-async fn connect_tcp(to: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(to).await?;
-    stream.set_zero_linger()?;
-    Ok(stream)
+///
+/// This does not wait for the handshake. The first write does, and reports its failure.
+fn connect_tcp(to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM.nonblocking(), None)?;
+    socket.set_linger(Some(Duration::ZERO))?;
+    match rustix::net::connect(&socket, &to) {
+        Ok(()) | Err(Errno::INPROGRESS) => TcpStream::from_std(socket.into()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn within<T>(request: &Request, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -54,7 +61,7 @@ impl Client {
         within(request, async {
             let mut client = match request.udp {
                 true => Self::Udp(connect_udp(request.to).await?),
-                false => Self::Tcp(connect_tcp(request.to).await?),
+                false => Self::Tcp(connect_tcp(request.to)?),
             };
             let answer = client.ask(request).await?;
             Ok((client, answer))
@@ -86,7 +93,13 @@ impl Client {
             Self::Tcp(stream) => stream,
         };
         let close = if matches!(request.mode, Mode::Count { .. }) { "Connection: close\r\n" } else { "" };
-        stream.write_all(format!("GET / HTTP/1.1\r\nHost: {}\r\n{close}\r\n", request.to).as_bytes()).await?;
+        let text = format!("GET / HTTP/1.1\r\nHost: {}\r\n{close}\r\n", request.to);
+        // Over virtual links, the handshake has already ended. Writing at once spares the server a wait for the request.
+        let sent = match rustix::io::write(&*stream, text.as_bytes()) {
+            Err(Errno::AGAIN) => 0,
+            sent => sent?,
+        };
+        stream.write_all(&text.as_bytes()[sent..]).await?;
         loop {
             let has_ended = stream.read_buf(&mut received).await? == 0;
             match parse(&received, has_ended)? {
