@@ -1,13 +1,17 @@
 //! Tests of the engines on a VLAN of a bond. The nodes are VMs, because the host's kernel may support neither.
 
 use crate::{
-    common::World,
+    common::{
+        World,
+        slow_clock::{SLOW_COMPONENTS, slow_down_vms},
+    },
     kubernetes::{
         client::Kube,
         labs::{connect, pod_on},
     },
 };
 use serde_json::json;
+use std::fs;
 use stead_testkit::{
     stead_test,
     wait::{EMULATED, within},
@@ -27,7 +31,14 @@ fn fail_over(w: &World, lab: &str) {
 fn kubernetes_on_a_bonded_vlan_survives_the_loss_of_a_link() {
     const LAB: &str = "bonded";
     let w = World::new(&["kubernetes-metal"]);
-    w.ok(&["up", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/labs/kubernetes/bonded.yaml")]);
+    slow_down_vms(&w);
+    let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/labs/kubernetes");
+    let text = fs::read_to_string(format!("{examples}/bonded.yaml"))
+        .unwrap()
+        .replace("cpus: 2", "cpus: 1, kernel_arguments: [norandmaps]")
+        .replace("\nkubernetes:", &format!("\nkubernetes:{SLOW_COMPONENTS}"))
+        .replace("manifests/", &format!("{examples}/manifests/"));
+    w.ok(&["up", &w.file(LAB, &text)]);
     w.ok(&["cluster", "wait", LAB, "--timeout", "10min"]);
     let kube = Kube::new(&w, LAB);
     assert!(w.exec(LAB, "node2", &["readlink", "/sys/class/net/eth1/device/driver"]).ends_with("/e1000e\n"));

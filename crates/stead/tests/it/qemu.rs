@@ -1,12 +1,8 @@
 //! Runs the standard images in QEMU. Emulation is slow, so these tests run one at a time.
 
-use crate::common::{CommandOutput, World, decode_output, slow_clock::SlowClock};
+use crate::common::{CommandOutput, World, decode_output, slow_clock::slow_down_vms};
 use serde_json::Value;
-use std::{
-    fs,
-    os::unix::fs::{PermissionsExt, chown},
-    process::Command,
-};
+use std::{fs, os::unix::fs::chown, process::Command};
 use stead_testkit::{stead_test, wait};
 
 const QEMU: &str = "qemu-system-x86_64";
@@ -214,10 +210,8 @@ const LEFT_MIB: u64 = 40;
 
 /// A user ID that has no account on this host.
 const USER: u32 = 61_234;
-/// A script that runs its arguments as that user, with a world-writable /dev/net/tun as on Debian with udev. Programs
-/// in `~/sbin` replace the host's, and get a private /dev/shm.
+/// A script that runs its arguments as that user, with a world-writable /dev/net/tun as on Debian with udev.
 const AS_USER: &str = "mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 &&
-    if [ -d ~/sbin ]; then mount --bind ~/sbin /usr/local/sbin && mount -t tmpfs none /dev/shm; fi &&
     exec setpriv --reuid=\"$0\" --regid=\"$0\" --clear-groups \"$@\"";
 
 /// Gives the state directory to [`USER`], and returns a function that runs `stead` as that user.
@@ -233,16 +227,6 @@ pub fn rootless(w: &World) -> impl Fn(&[&str]) -> CommandOutput {
         wrapped.arg(&program).args(command.get_args()).env("HOME", &w.state).current_dir("/");
         decode_output(wrapped.output().unwrap())
     }
-}
-
-/// Slows the clocks of the VMs that [`rootless`] starts. They agree on the time only if they start together.
-fn slow_down(w: &World) {
-    let variables = SlowClock::start().variables().join("' '");
-    let wrapper = w.state.join("sbin").join(QEMU);
-    let qemu = stead_os::command::find(QEMU).unwrap();
-    fs::create_dir(wrapper.parent().unwrap()).unwrap();
-    fs::write(&wrapper, format!("#!/bin/sh\nexec env '{variables}' '{}' \"$@\"\n", qemu.display())).unwrap();
-    fs::set_permissions(wrapper, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Starts a rootless cluster, and runs `script` on the first node until it succeeds.
@@ -276,7 +260,7 @@ fn rootless_lxd_cluster() {
 #[stead_test(vm, programs(QEMU, "unshare", "setpriv"), alone, long)]
 fn rootless_kubernetes_cluster() {
     let w = World::new(&["kubernetes-node"]);
-    slow_down(&w);
+    slow_down_vms(&w);
     // With random addresses, QEMU 7 translates each program again whenever it starts.
     let yaml = "image: kubernetes-node\nnodes: 2\n\
                 machine: {cpus: 1, memory: 2GiB, kernel_arguments: [norandmaps], \

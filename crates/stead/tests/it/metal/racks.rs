@@ -5,7 +5,10 @@ use super::{
     operation::{json, stead},
     stead_in_netns,
 };
-use crate::common::{World, decode_output, slow_clock::SlowClock};
+use crate::common::{
+    World, decode_output,
+    slow_clock::{SLOW_COMPONENTS, SlowClock},
+};
 use serde_json::Value;
 use std::{
     cell::RefCell,
@@ -258,13 +261,6 @@ fn a_worker_joins_and_returns_after_a_power_cut() {
     rack.ok(&["up", &file]);
     await_worker();
 }
-
-/// Timeouts for emulated control planes.
-pub(super) const SLOW_COMPONENTS: &str = "
-  components:
-    etcd: {arguments: {heartbeat-interval: '1000', election-timeout: '10000'}}
-    controller_manager: {arguments: {leader-elect-lease-duration: 90s, leader-elect-renew-deadline: 80s, leader-elect-retry-period: 10s}}
-    scheduler: {arguments: {leader-elect-lease-duration: 90s, leader-elect-renew-deadline: 80s, leader-elect-retry-period: 10s}}";
 
 #[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "curl"), alone, long)]
 fn a_kubernetes_rack_survives_a_failure_an_update_and_a_power_cut() {

@@ -3,10 +3,12 @@
 use super::{
     KERNEL_ARGUMENTS, Lan, QEMU, Server, drive, in_netns, ip,
     operation::{json, stead},
-    racks::SLOW_COMPONENTS,
     stead_in_netns,
 };
-use crate::common::{World, slow_clock::SlowClock};
+use crate::common::{
+    World,
+    slow_clock::{SLOW_COMPONENTS, SlowClock},
+};
 use std::{
     fs,
     fs::File,
