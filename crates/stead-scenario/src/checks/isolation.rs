@@ -15,9 +15,9 @@ use adya::{
     Anomaly, Opts, Valid, Workload,
     history::{Id, Interner, Mop, Op, OpType, ReadValue, Scalar},
 };
+use foldhash::{HashMap, HashSet};
 use ijson::{DestructuredRef, IValue};
 use serde_json::Value;
-use std::collections::{HashMap, HashSet};
 use stead_core::text::excerpt;
 
 const MAX_REASON_BYTES: usize = 500;
@@ -166,7 +166,7 @@ fn transactions<'a>(
     names: &mut Interner,
 ) -> Result<Vec<Transaction<'a>>, String> {
     let mut transactions: Vec<Transaction<'a>> = Vec::new();
-    let mut appended = HashSet::new();
+    let mut appended = HashSet::default();
     for operation in history
         .operations
         .iter()
@@ -252,7 +252,7 @@ fn missing_append(transactions: &[Transaction<'_>]) -> Option<Judgement> {
 
 /// Describes the first read of one transaction that lacks an append.
 fn incomplete_read(steps: &[Mop], predecessors: &Predecessors) -> Option<&'static str> {
-    let mut last_appends: HashMap<Id, Id> = HashMap::new();
+    let mut last_appends: HashMap<Id, Id> = HashMap::default();
     for step in steps {
         match step {
             Mop::Append { key, value } => {
@@ -279,9 +279,9 @@ struct Predecessors(HashMap<(Id, Id), Id>);
 
 impl Predecessors {
     fn of(transactions: &[Transaction<'_>]) -> Self {
-        let mut predecessors = HashMap::new();
+        let mut predecessors = HashMap::default();
         for transaction in transactions {
-            let mut last_appends: HashMap<Id, Id> = HashMap::new();
+            let mut last_appends: HashMap<Id, Id> = HashMap::default();
             for (key, element) in transaction.appends() {
                 if let Some(previous) = last_appends.insert(key, element) {
                     predecessors.insert((key, element), previous);

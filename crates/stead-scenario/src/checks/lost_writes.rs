@@ -10,8 +10,8 @@ use crate::{
     file::Checks,
     history::{History, Operation, Outcome, shown},
 };
+use foldhash::HashSet;
 use ijson::IValue;
-use std::collections::HashSet;
 
 struct NoLostWrites;
 
@@ -117,7 +117,7 @@ fn vanished_element(key: &Key<'_>) -> Option<Judgement> {
     let mut by_end = by_end.into_iter().peekable();
     // Each element with the first read that has found it, in that order.
     let mut sightings: Vec<(&IValue, &Operation)> = Vec::new();
-    let mut known: HashSet<&IValue> = HashSet::new();
+    let mut known: HashSet<&IValue> = HashSet::default();
     for read in reads {
         while let Some(earlier) = by_end.next_if(|earlier| earlier.end_us < Some(read.start_us)) {
             for element in elements(earlier) {

@@ -12,8 +12,8 @@ use super::{
     finding::Judgement,
 };
 use crate::history::{Action, History, Operation, Outcome, shown};
+use foldhash::{HashMap, HashSet};
 use ijson::IValue;
-use std::collections::{HashMap, HashSet};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
@@ -54,7 +54,7 @@ pub(super) struct Phantom<'a> {
 
 impl<'a> Keys<'a> {
     pub fn of(Subject { scenario, history, workloads, .. }: &Subject<'a>) -> Self {
-        let mut by_key: HashMap<&IValue, Vec<&Operation>> = HashMap::new();
+        let mut by_key: HashMap<&IValue, Vec<&Operation>> = HashMap::default();
         for operation in history.operations.iter().filter(|operation| !scenario.is_probe(operation.workload))
         {
             let is_unknown = operation.action() == Action::Other;
@@ -204,7 +204,7 @@ impl<'a> Key<'a> {
 
     /// Returns the changes that may have stored each value, sorted by their start.
     pub fn sources(&self) -> HashMap<&'a IValue, Vec<&'a Operation>> {
-        let mut sources: HashMap<&IValue, Vec<&Operation>> = HashMap::new();
+        let mut sources: HashMap<&IValue, Vec<&Operation>> = HashMap::default();
         for change in self.changes() {
             if let Some(value) = change.written() {
                 // Most values are written once.

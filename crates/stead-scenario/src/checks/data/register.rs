@@ -2,8 +2,8 @@
 
 use super::{Key, Loss};
 use crate::history::Operation;
+use foldhash::HashMap;
 use ijson::IValue;
-use std::collections::HashMap;
 
 /// The time by which a value had been stored for the last time. `None` is the initial null, which precedes everything.
 type StoredBy = Option<u64>;
@@ -65,13 +65,13 @@ fn stored_by(sources: &HashMap<&IValue, Vec<Source>>, read: &Operation) -> Store
 }
 
 fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a IValue, Vec<Source>> {
-    let mut first_seen_us: HashMap<&IValue, u64> = HashMap::new();
+    let mut first_seen_us: HashMap<&IValue, u64> = HashMap::default();
     for read in reads {
         let Some(value) = read.observed() else { continue };
         let end_us = read.end_us.unwrap_or(u64::MAX);
         first_seen_us.entry(value).and_modify(|time| *time = end_us.min(*time)).or_insert(end_us);
     }
-    let mut all = HashMap::new();
+    let mut all = HashMap::default();
     for (value, changes) in key.sources() {
         // A read of a value that only one change stores shows that this change has taken effect.
         let is_unique = changes.len() == 1 && !value.is_null();

@@ -2,8 +2,9 @@
 
 use super::{Key, Loss};
 use crate::history::Operation;
+use foldhash::HashMap;
 use ijson::IValue;
-use std::{collections::HashMap, ops::Range};
+use std::ops::Range;
 
 /// Returns the elements that a read of a set returned. Null is the empty set.
 pub(in crate::checks) fn elements(read: &Operation) -> &[IValue] {
@@ -12,7 +13,7 @@ pub(in crate::checks) fn elements(read: &Operation) -> &[IValue] {
 
 /// Returns an element that `read` has more often than it was added.
 pub(super) fn surplus(read: &Operation, times_added: impl Fn(&IValue) -> usize) -> Option<&IValue> {
-    let mut counts: HashMap<&IValue, usize> = HashMap::new();
+    let mut counts: HashMap<&IValue, usize> = HashMap::default();
     elements(read).iter().find(|element| {
         let count = counts.entry(element).or_default();
         *count += 1;
@@ -23,7 +24,7 @@ pub(super) fn surplus(read: &Operation, times_added: impl Fn(&IValue) -> usize) 
 /// `reads` must be sorted by their start.
 pub(super) fn losses<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> Vec<Loss<'a>> {
     // For each element, the ascending ranges of the indexes of the reads that have it. No two of them touch.
-    let mut readers: HashMap<&IValue, Vec<Range<usize>>> = HashMap::new();
+    let mut readers: HashMap<&IValue, Vec<Range<usize>>> = HashMap::default();
     for (index, read) in reads.iter().enumerate() {
         for element in elements(read) {
             let ranges = readers.entry(element).or_default();

@@ -8,8 +8,9 @@ use crate::{
     },
     history::{Operation, Outcome, shown},
 };
+use foldhash::HashMap;
 use ijson::IValue;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 pub(super) fn require_deliveries(topic: &Topic<'_>) -> Result<(), Missing> {
     let undelivered = topic.undelivered(|_| true).len();

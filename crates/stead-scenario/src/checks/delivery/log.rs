@@ -5,8 +5,9 @@ use crate::{
     checks::{counted, finding::Judgement},
     history::{Operation, Outcome, shown},
 };
+use foldhash::{HashMap, HashSet};
 use ijson::IValue;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 /// An operation's claim that a message has an offset.
 #[derive(Clone, Copy)]
@@ -79,7 +80,7 @@ struct Position<'a> {
 
 /// Finds a consumer that goes back, or passes over a message.
 fn broken_sequence(topic: &Topic<'_>, log: &Log<'_>) -> Option<Judgement> {
-    let mut positions: HashMap<u64, Position<'_>> = HashMap::new();
+    let mut positions: HashMap<u64, Position<'_>> = HashMap::default();
     for poll in &topic.polls {
         let operation = poll.operation;
         match (operation.outcome, number(operation, "from")) {

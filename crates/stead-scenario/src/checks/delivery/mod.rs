@@ -13,8 +13,8 @@ use crate::{
     file::{Checks, Delivery},
     history::{History, Operation, Outcome, shown},
 };
+use foldhash::{HashMap, HashSet};
 use ijson::IValue;
-use std::collections::{HashMap, HashSet};
 
 struct DeliveryCheck {
     guarantee: Delivery,
@@ -114,7 +114,7 @@ impl DeliveryCheck {
 fn operations_by_key<'a>(
     Subject { scenario, history, workloads, .. }: &Subject<'a>,
 ) -> Vec<Vec<&'a Operation>> {
-    let mut by_key: HashMap<&IValue, Vec<&Operation>> = HashMap::new();
+    let mut by_key: HashMap<&IValue, Vec<&Operation>> = HashMap::default();
     for operation in history.operations.iter().filter(|operation| !scenario.is_probe(operation.workload)) {
         by_key.entry(&operation.key).or_default().push(operation);
     }
@@ -150,7 +150,7 @@ fn has_invalid_offset(operation: &Operation) -> bool {
 impl<'a> Topic<'a> {
     /// Returns the reason if the operations cannot be judged.
     fn new(history: &'a History, operations: &[&'a Operation], guarantee: Delivery) -> Result<Self, String> {
-        let mut topic = Self { history, sends: Vec::new(), polls: Vec::new(), send_of: HashMap::new() };
+        let mut topic = Self { history, sends: Vec::new(), polls: Vec::new(), send_of: HashMap::default() };
         for &operation in operations {
             if operation.workload != operations[0].workload {
                 return Err(format!(

@@ -8,10 +8,10 @@ use crate::{
     },
     history::{Outcome, shown},
 };
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 pub(super) fn repetition(topic: &Topic<'_>) -> Option<Judgement> {
-    let mut first_polls = HashMap::new();
+    let mut first_polls = HashMap::default();
     topic.deliveries().find_map(|(poll, message)| {
         let first = first_polls.insert(message.value, poll)?;
         Some(failure(format!("duplicate: {} was delivered twice", shown(message.value)), poll, [first]))

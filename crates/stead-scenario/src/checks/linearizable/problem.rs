@@ -4,8 +4,8 @@ use crate::{
     checks::data::Key,
     history::{Action, Operation, Outcome},
 };
+use foldhash::HashMap;
 use ijson::IValue;
-use std::collections::HashMap;
 
 /// The number of a value.
 pub(super) type State = u32;
@@ -71,7 +71,7 @@ impl<'a> Problem<'a> {
             Action::Read(_) => operation.outcome == Outcome::Ok && !operation.may_lag,
             _ => operation.outcome != Outcome::Fail || operation.is_refused_cas(),
         });
-        let mut states: HashMap<&IValue, State> = HashMap::from([(&crate::history::NULL, NULL)]);
+        let mut states: HashMap<&IValue, State> = HashMap::from_iter([(&crate::history::NULL, NULL)]);
         for operation in operations.clone() {
             if let Action::Read(value) | Action::Cas { old: value, .. } = operation.action() {
                 let next = states.len() as State + UNOBSERVED;
@@ -85,7 +85,7 @@ impl<'a> Problem<'a> {
             optional: Vec::new(),
             leading_to: vec![Vec::new(); states.len() + 1],
         };
-        let mut indexes: HashMap<Step, usize> = HashMap::new();
+        let mut indexes: HashMap<Step, usize> = HashMap::default();
         for operation in operations {
             let step = match operation.action() {
                 Action::Read(value) => Step::Read(state(value)),

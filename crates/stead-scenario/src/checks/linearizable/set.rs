@@ -4,8 +4,8 @@ use crate::{
     checks::data::{Key, elements},
     history::Operation,
 };
+use foldhash::HashSet;
 use ijson::IValue;
-use std::collections::HashSet;
 
 /// Returns a read that no order explains. The key must have neither phantoms nor losses.
 ///
@@ -17,7 +17,7 @@ pub(super) fn impossible_read<'a>(key: &Key<'a>) -> Option<&'a Operation> {
     reads.sort_by_key(|(size, _)| *size);
     let adds = key.sources();
 
-    let mut present: HashSet<&IValue> = HashSet::new();
+    let mut present: HashSet<&IValue> = HashSet::default();
     // When the reads of smaller sets can have taken effect.
     let mut smaller_by_us = 0;
     let mut acknowledged: Vec<&Operation> = key.acknowledged().collect();
