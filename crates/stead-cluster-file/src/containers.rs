@@ -1,7 +1,7 @@
 //! The keys of a cluster file that a compose file needs: `container`, and a node's `hostname`, `aliases` and `after`.
 
 use super::{BackendChoice, ClusterSpec, EngineKind, NodeEntry, Nodes, ResolvedNode, mounts::Mount};
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 use stead_core::{
     KeyError, NodeName,
     text::{MAX_ENTRIES, check_count, is_host_name},
@@ -17,8 +17,18 @@ impl ClusterSpec {
         self.listed_nodes().iter().find(|entry| entry.name == *node)
     }
 
-    /// Returns the addresses at which `viewer` reaches each hostname and alias. `all` is the result of [`Self::resolve`].
-    pub fn host_names(&self, viewer: &ResolvedNode, all: &[ResolvedNode]) -> BTreeMap<String, Vec<IpAddr>> {
+    /// Returns for each node the addresses at which it reaches each hostname and alias. `all` is the result of [`Self::resolve`].
+    /// Nodes on the same networks share one table, because each table can list all nodes.
+    pub fn host_names(&self, all: &[ResolvedNode]) -> Vec<Arc<BTreeMap<String, Vec<IpAddr>>>> {
+        let mut tables = BTreeMap::new();
+        let of_node = all.iter().map(|viewer| {
+            let networks = Vec::from_iter(viewer.nics.iter().map(|nic| &nic.network));
+            Arc::clone(tables.entry(networks).or_insert_with(|| Arc::new(self.names_seen_by(viewer, all))))
+        });
+        of_node.collect()
+    }
+
+    fn names_seen_by(&self, viewer: &ResolvedNode, all: &[ResolvedNode]) -> BTreeMap<String, Vec<IpAddr>> {
         let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
         for (entry, node) in self.listed_nodes().iter().zip(all) {
             let common = viewer.nics.iter().filter_map(|nic| node.nic_on(&nic.network));

@@ -288,8 +288,8 @@ fn a_service_knows_only_the_peers_on_its_networks() {
     let spec = convert(yaml).unwrap();
     let nodes = spec.resolve();
     let view = |index: usize| {
-        let names =
-            spec.host_names(&nodes[index], &nodes).into_iter().filter(|(name, _)| !name.contains(['-', '_']));
+        let tables = spec.host_names(&nodes);
+        let names = tables[index].iter().filter(|(name, _)| !name.contains(['-', '_']));
         Vec::from_iter(names.map(|(name, addresses)| format!("{name}={}", addresses[0]))).join(" ")
     };
     assert_eq!(view(0), "app=10.88.16.3 web=10.88.16.2");

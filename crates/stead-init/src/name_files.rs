@@ -32,7 +32,7 @@ pub fn hosts(hostname: &str, domain: &str, spec: &NetworkSpec) -> String {
     let mut names: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
     // As on Debian, a node without a static address resolves its own name to 127.0.1.1.
     names.insert(hostname, if own.is_empty() { vec![IpAddr::from([127, 0, 1, 1])] } else { own });
-    for (name, addresses) in &spec.hosts {
+    for (name, addresses) in spec.hosts.iter() {
         names.entry(name).or_insert_with(|| addresses.clone());
     }
     for (name, addresses) in names.into_iter().filter(|(name, _)| is_host_name(name)) {

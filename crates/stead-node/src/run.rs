@@ -334,7 +334,9 @@ fn set_hostname(spec: &NodeSpec, system: &SystemSpec, handle: &Handle) {
     let mut network = spec.network.clone();
     let engine = spec.engine.as_ref().and_then(|engine| engine.kind.facts());
     for host in engine.into_iter().flat_map(|facts| facts.blocked_hosts) {
-        network.hosts.entry((*host).to_owned()).or_insert_with(|| vec![[127, 0, 0, 1].into()]);
+        Arc::make_mut(&mut network.hosts)
+            .entry((*host).to_owned())
+            .or_insert_with(|| vec![[127, 0, 0, 1].into()]);
     }
     let hosts = match spec.container.as_ref().filter(|container| container.process.is_some()) {
         Some(container) => container::dns::hosts(hostname, container, &network),

@@ -13,6 +13,7 @@ use std::{
     mem,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
+    sync::Arc,
 };
 use stead_agent::Identity;
 use stead_cluster_file::{ClusterSpec, NicKind, ResolvedNic, ResolvedNode, Topology, topology::TopologyNode};
@@ -216,7 +217,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let parts = kubernetes(inputs)?;
     let mut member_parts = parts.iter();
     let mut nodes = Vec::with_capacity(resolved.len());
-    for (node, place) in resolved.iter().zip(&topology.nodes) {
+    for ((node, place), hosts) in resolved.iter().zip(&topology.nodes).zip(spec.host_names(&resolved)) {
         let engine = if node.is_member { kind } else { EngineKind::None };
         let image = node.image.as_ref().and_then(|name| inputs.images.get(name)).unwrap_or(inputs.manifest);
         let Some(boot) = &image.boot else {
@@ -326,7 +327,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         };
         nodes.push(DesiredNode {
             machine,
-            spec: node_spec(inputs, (node, place, &topology), &resolved, engine, identity, part),
+            spec: node_spec(inputs, (node, place, &topology), hosts, engine, identity, part),
             agent: SocketAddr::new(first_address(node), AGENT_PORT),
             data_disk: node.disks.iter().find(|d| d.stores_state()).map(|d| d.serial().to_owned()),
             after: spec.entry(&node.name).map(|entry| entry.after.clone()).unwrap_or_default(),
@@ -391,7 +392,7 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
     let mut member_parts = parts.iter();
     let mut specs = Vec::new();
     let resolved = spec.resolve();
-    for (node, place) in resolved.iter().zip(&topology.nodes) {
+    for ((node, place), hosts) in resolved.iter().zip(&topology.nodes).zip(spec.host_names(&resolved)) {
         let Some(identity) = inputs.identities.get(&node.name) else {
             return Err(ClusterError::NoCertificate(node.name.clone()));
         };
@@ -399,7 +400,7 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
             true => (inputs.record.engine, member_parts.next()),
             false => (EngineKind::None, None),
         };
-        specs.push(node_spec(inputs, (node, place, &topology), &resolved, engine, identity, part));
+        specs.push(node_spec(inputs, (node, place, &topology), hosts, engine, identity, part));
     }
     Ok(specs)
 }
@@ -550,7 +551,7 @@ fn interface(nic: &ResolvedNic, place: &TopologyNode, all: &Topology) -> Interfa
 fn node_spec(
     inputs: &Inputs<'_>,
     (node, place, topology): (&ResolvedNode, &TopologyNode, &Topology),
-    all: &[ResolvedNode],
+    hosts: Arc<BTreeMap<String, Vec<IpAddr>>>,
     engine: EngineKind,
     identity: &Identity,
     kubernetes: Option<&KubernetesSpec>,
@@ -613,7 +614,7 @@ fn node_spec(
             interfaces,
             nameservers,
             search: vec![stead_network::domain(&spec.name)],
-            hosts: spec.host_names(node, all),
+            hosts,
             routes: place.routes.clone(),
             forwards: place.forwards,
         },

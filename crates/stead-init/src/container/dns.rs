@@ -209,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_peer_has_an_address_and_any_other_name_an_error() {
-        let hosts = [("Db".to_owned(), vec![[10, 0, 0, 7].into()])].into();
+        let hosts = Arc::new([("Db".to_owned(), vec![[10, 0, 0, 7].into()])].into());
         let server =
             Server::new(&Container::default(), &Dns::default(), &NetworkSpec { hosts, ..Default::default() });
         let found = server.respond(&query(b"\x02dB", 1)).await.unwrap();

@@ -21,6 +21,7 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
+    sync::Arc,
 };
 use stead_core::{
     Bytes,
@@ -115,7 +116,7 @@ pub struct NetworkSpec {
     pub search: Vec<String>,
     /// Entries for /etc/hosts, mapping each name to its addresses.
     #[serde(default)]
-    pub hosts: BTreeMap<String, Vec<IpAddr>>,
+    pub hosts: Arc<BTreeMap<String, Vec<IpAddr>>>,
     /// Routes that are not tied to one interface.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<SharedRoute>,
