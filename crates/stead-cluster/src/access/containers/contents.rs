@@ -6,7 +6,7 @@
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Read},
+    io::{self, Read, Seek},
     path::{Path, PathBuf},
 };
 use stead_core::{Architecture, text::one_line};
@@ -107,9 +107,18 @@ impl Platforms {
 
 /// Reads an entire tar archive.
 pub(super) fn read(archive: impl Read) -> Result<Contents, ContentsError> {
+    read_entries(tar::Archive::new(archive).entries()?, u64::MAX)
+}
+
+/// Like [`read`], for an uncompressed archive of `length` bytes. It skips the layers.
+pub(super) fn read_seeking(archive: impl Read + Seek, length: u64) -> Result<Contents, ContentsError> {
+    read_entries(tar::Archive::new(archive).entries_with_seek()?, length)
+}
+
+fn read_entries(entries: tar::Entries<'_, impl Read>, length: u64) -> Result<Contents, ContentsError> {
     let mut documents = Documents::default();
     let mut budget = MAX_TOTAL_BYTES;
-    for (count, entry) in tar::Archive::new(archive).entries()?.enumerate() {
+    for (count, entry) in entries.enumerate() {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
         let path = path.strip_prefix(".").unwrap_or(&path);
@@ -122,10 +131,13 @@ pub(super) fn read(archive: impl Read) -> Result<Contents, ContentsError> {
                 path.display()
             )));
         }
-        let mut bytes = Vec::new();
-        let kept = if size <= MAX_DOCUMENT_BYTES { entry.read_to_end(&mut bytes)? } else { 0 };
-        if kept as u64 + io::copy(&mut entry, &mut io::sink())? != size {
+        let is_sparse = entry.header().entry_type().is_gnu_sparse();
+        if !is_sparse && entry.raw_file_position().saturating_add(size) > length {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        let mut bytes = Vec::new();
+        if size <= MAX_DOCUMENT_BYTES {
+            entry.read_to_end(&mut bytes)?;
         }
         if let Ok(document) = serde_json::from_slice(&bytes) {
             let exceeded = || ContentsError::Limit(format!("{} MiB of JSON", MAX_TOTAL_BYTES >> 20));
@@ -322,7 +334,11 @@ mod tests {
         ]);
         let images = read(&archive[..]).unwrap().named;
         assert_eq!((images[0].imported_as.as_str(), images[0].is_native), ("docker.io/a/b:1", true));
-        assert!(read(&archive[..1540]).is_err());
+        let seeking = |length: usize| read_seeking(io::Cursor::new(&archive[..length]), length as u64);
+        assert_eq!(seeking(archive.len()).unwrap().named, images);
+        for truncated in [read(&archive[..1540]), seeking(1540)] {
+            assert!(matches!(truncated, Err(ContentsError::Read(_))), "{truncated:?}");
+        }
         assert!(matches!(read(&tar(&[("notes", json!("text"))])[..]), Err(ContentsError::NoIndex)));
     }
 

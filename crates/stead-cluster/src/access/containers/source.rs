@@ -106,7 +106,11 @@ impl Archive {
         if size == 0 {
             return Err(SourceError::Empty(label));
         }
-        match decompressed(io::BufReader::new(copy)).map_err(ContentsError::Read).and_then(contents::read) {
+        let contents = match compression(&file) {
+            Compression::Plain => contents::read_seeking(copy, size),
+            _ => decompressed(copy).map_err(ContentsError::Read).and_then(contents::read),
+        };
+        match contents {
             Ok(Contents { named, problems }) if named.iter().any(|image| image.is_native) => {
                 Ok(Self { label, images: named, problems, file, size })
             }
@@ -122,8 +126,7 @@ impl Archive {
 
     /// Decompresses an xz archive into `spool`, because container runtimes read only gzip and zstd.
     fn without_xz(self, spool: &Path) -> Result<Self, SourceError> {
-        let mut magic = [0; 6];
-        if self.file.read_exact_at(&mut magic, 0).is_err() || Compression::detect(&magic) != Compression::Xz {
+        if compression(&self.file) != Compression::Xz {
             return Ok(self);
         }
         let Self { label, mut file, .. } = self;
@@ -196,6 +199,13 @@ impl Archive {
             false => Err(failed(save.failed(output.status, &output.stderr, &[]))),
         }
     }
+}
+
+/// A file that cannot be read counts as plain, and its reader reports the error.
+fn compression(file: &File) -> Compression {
+    let mut magic = [0; 6];
+    let length = file.read_at(&mut magic, 0).unwrap_or_default();
+    Compression::detect(&magic[..length])
 }
 
 #[cfg(test)]
