@@ -18,8 +18,9 @@ use futures_util::future::BoxFuture;
 use std::{
     collections::BTreeMap,
     fs::File,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
+use tokio::sync::OnceCell;
 
 /// Takes the engine's directory, the digest of its certificates, and the command. The stock clients are kept from
 /// following environment variables to another engine, and the command finds the directory in `STEAD_ENGINE_DIR`.
@@ -51,6 +52,9 @@ pub trait Transport: Send + Sync {
     ) -> BoxFuture<'a, Result<CommandOutput, ShellError>>;
 }
 
+/// The result of identifying a member. Commands that start together share it.
+type Proof = Arc<OnceCell<Result<Engine, ShellError>>>;
+
 /// The shell for the members of one cluster.
 pub struct VerifiedShell {
     transport: Box<dyn Transport>,
@@ -58,7 +62,7 @@ pub struct VerifiedShell {
     cluster: String,
     /// Member names by the fingerprint of their server certificates.
     known: BTreeMap<String, String>,
-    verified: Mutex<BTreeMap<String, Engine>>,
+    verified: Mutex<BTreeMap<String, Proof>>,
 }
 
 impl VerifiedShell {
@@ -74,16 +78,12 @@ impl VerifiedShell {
         Self { known, ..self }
     }
 
-    fn verified(&self) -> MutexGuard<'_, BTreeMap<String, Engine>> {
+    fn verified(&self) -> MutexGuard<'_, BTreeMap<String, Proof>> {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Finds the cluster's engine on the host that `member` leads to, and checks that it is that member.
     async fn verify(&self, member: &str) -> Result<Engine, ShellError> {
-        let cached = self.verified().get(member).cloned();
-        if let Some(engine) = cached {
-            return Ok(engine);
-        }
         let found = engines(self.transport.as_ref(), member).await?;
         let Some(engine) = found.iter().find(|engine| engine.cluster == self.cluster) else {
             let other = match found.first().map(|engine| &engine.member) {
@@ -109,7 +109,6 @@ impl VerifiedShell {
                 None => return Err(wrong_host(member, "a member whose name cannot be read".to_owned())),
             }
         }
-        self.verified().insert(member.to_owned(), engine.clone());
         Ok(engine.clone())
     }
 
@@ -149,8 +148,14 @@ impl VerifiedShell {
         argv: &[String],
         redirect: Redirect,
     ) -> Result<CommandOutput, ShellError> {
-        let engine = self.verify(member).await?;
-        self.guarded(member, &engine, argv, redirect).await
+        let proof = Arc::clone(self.verified().entry(member.to_owned()).or_default());
+        match proof.get_or_init(|| self.verify(member)).await {
+            Ok(engine) => self.guarded(member, engine, argv, redirect).await,
+            Err(error) => {
+                self.verified().remove(member);
+                Err(error.clone())
+            }
+        }
     }
 }
 
