@@ -14,7 +14,7 @@ use std::{
     thread,
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
-use tokio::runtime;
+use tokio::{io::Interest, runtime};
 
 /// Size at which a log is rotated. One previous log is kept, so a service uses at most twice this much.
 pub const ROTATE_BYTES: u64 = 4 << 20;
@@ -107,7 +107,7 @@ impl Log {
         rustix::fs::fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
         let readiness = {
             let _entered = copier.enter();
-            stead_os::tap::register(pipe.try_clone()?)?
+            super::async_fd::register(pipe.try_clone()?, Interest::READABLE)?
         };
         let source = Source { pipe, lines: Lines::default(), log: self.clone(), observe: Box::new(observe) };
         let source = Arc::new(Mutex::new(source));

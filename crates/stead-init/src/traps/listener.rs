@@ -37,7 +37,8 @@ struct Listener {
 }
 
 struct KnownFile {
-    pattern: Option<FilePattern>,
+    /// The crash point of its latest call, if the file has a pattern.
+    point: Option<CrashPoint>,
     previous: Previous,
 }
 
@@ -213,11 +214,17 @@ impl Listener {
             self.files.remove(source.as_os_str());
         }
         let mut file = self.files.remove(path.as_os_str()).unwrap_or_else(|| KnownFile {
-            pattern: FilePattern::resembling(&path),
+            point: FilePattern::resembling(&path).map(|file| CrashPoint {
+                service: self.service.clone(),
+                file,
+                call,
+                after,
+            }),
             previous: Previous::Nothing,
         });
-        if let Some(pattern) = file.pattern.clone() {
-            self.traps.pass(CrashPoint { service: self.service.clone(), file: pattern, call, after });
+        if let Some(point) = &mut file.point {
+            (point.call, point.after) = (call, after);
+            self.traps.pass(point);
         }
         if call != Call::Delete {
             file.previous = call.into();

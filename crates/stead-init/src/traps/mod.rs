@@ -168,10 +168,12 @@ impl Traps {
         due
     }
 
-    fn pass(&self, point: CrashPoint) {
+    fn pass(&self, point: &CrashPoint) {
         let passed = &mut self.state().passed;
-        if passed.len() < MAX_CRASH_POINTS || passed.contains_key(&point) {
-            *passed.entry(point).or_default() += 1;
+        if let Some(count) = passed.get_mut(point) {
+            *count += 1;
+        } else if passed.len() < MAX_CRASH_POINTS {
+            passed.insert(point.clone(), 1);
         }
     }
 

@@ -45,7 +45,7 @@ fn measure(bench: &Bench, megabytes: u64, runs: usize) -> Result<Vec<Row>> {
     }
     cluster.up()?;
     let site = Site { bench, cluster: &cluster, bytes: megabytes * 1_000_000, runs, changes: Cell::new(0) };
-    site.on("node1", "incus image import /srv/metadata /srv/rootfs --alias units")?;
+    cluster.on("node1", "incus image import /srv/metadata /srv/rootfs --alias units")?;
     site.sh("for n in 1 2; do incus storage create plain dir --target node$n; done; incus storage create plain dir")?;
     site.fleet(&["backup-instances", "--init"])?;
     let mut rows = site
@@ -68,10 +68,6 @@ impl Site<'_> {
     fn with_repository(&self, command: &mut Command) -> Result<String> {
         command.env("RESTIC_REPOSITORY", self.cluster.dir().join("repository")).env("RESTIC_PASSWORD", NAME);
         output(command.env("RESTIC_CACHE_DIR", self.cluster.dir().join("cache")))
-    }
-
-    fn on(&self, node: &str, script: &str) -> Result<String> {
-        output(&mut self.bench.stead(["exec", "-T", NAME, node, "--", "sh", "-ec", script]))
     }
 
     /// Runs a script on this host, where `incus` reaches the cluster and `sync_target` syncs the pools of node2.
@@ -136,7 +132,7 @@ impl Site<'_> {
     }
 
     fn received_bytes(&self) -> Result<f64> {
-        Ok(self.on("node2", "cat /sys/class/net/eth0/statistics/rx_bytes")?.trim().parse()?)
+        Ok(self.cluster.on("node2", "cat /sys/class/net/eth0/statistics/rx_bytes")?.trim().parse()?)
     }
 
     /// Times `script` after a change.
