@@ -9,7 +9,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use rustix::fs::{Access, access};
-use std::{fs, io, path::PathBuf};
+use std::{fs, io, panic::resume_unwind, path::PathBuf, thread};
 use stead_cluster::ClusterError;
 use stead_core::ClusterName;
 use stead_operations::support;
@@ -67,18 +67,23 @@ impl Run for SupportBundle {
         let writable = access(path.parent().unwrap_or(&path), Access::WRITE_OK).map_err(io::Error::from);
         writable.input_context(format!("cannot create {shown}"))?;
 
-        // A step that timed out may have left a blocking task behind.
-        let mut bundle = app.block_on_detached(async {
-            let (events, display) = progress::start(app);
-            let bundle = support::collect(&app.host, cluster.as_ref(), &events).await;
-            display.end(events).await;
-            Ok(bundle)
-        })?;
+        let (bundle, checks) = thread::scope(|scope| {
+            let checks = scope.spawn(|| doctor::checks(app, doctor::Task::All, true));
+            // A step that timed out may have left a blocking task behind.
+            let bundle = app.block_on_detached(async {
+                let (events, display) = progress::start(app);
+                let bundle = support::collect(&app.host, cluster.as_ref(), &events).await;
+                display.end(events).await;
+                Ok(bundle)
+            });
+            (bundle, checks.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        });
+        let mut bundle = bundle?;
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let versions =
             [format!("stead {}\n", version::TEXT), read("/proc/version"), read("/etc/os-release")].concat();
         bundle.add("versions.txt", &format!("collected at {now:.0}\n{versions}"));
-        bundle.add("doctor.txt", &doctor::render(&doctor::checks(app, doctor::Task::All, true)?));
+        bundle.add("doctor.txt", &doctor::render(&checks?));
         let bytes = bundle.write(&path)?;
         if let Some(caller) = app.context.sudo_caller {
             caller.adopt(&path).context(format!("cannot change the owner of {shown}"))?;
