@@ -140,7 +140,18 @@ pub async fn for_cluster(
     goal: &Goal,
     options: ObserveOptions<'_>,
 ) -> Result<ClusterPlan, PlanError> {
-    let mut facts = observe::gather(client, options.gather).await?;
+    let facts = observe::gather(client, options.gather).await?;
+    Box::pin(for_facts(client, facts, policy, goal, options)).await
+}
+
+/// Like [`for_cluster`], for a cluster that has just been observed.
+pub async fn for_facts(
+    client: &Client,
+    mut facts: Facts,
+    policy: &Policy,
+    goal: &Goal,
+    options: ObserveOptions<'_>,
+) -> Result<ClusterPlan, PlanError> {
     facts.usage = usage::measure(client, &facts, policy, options.shell, options.gather.cache_dir).await;
     let kernels =
         Kernels::query(client, &facts.all_members(), options.shell, &facts.kernel_requirements()).await;

@@ -138,7 +138,7 @@ impl World for Hosts<'_> {
     }
 
     fn inspect(&self, health: Health) -> WorldFuture<'_, Health> {
-        Box::pin(async { Ok(self.target.inspect(health, self.shell_options, None).await) })
+        Box::pin(async { Ok(self.target.inspect(health, self.shell_options).await) })
     }
 
     fn boot_id<'a>(&'a self, member: &'a str) -> WorldFuture<'a, String> {

@@ -16,6 +16,7 @@ use stead_cluster::{ClusterError, Host, access::client_env};
 use stead_core::{ClusterName, EngineFacts, EngineKind, Failure, FailureKind, ImageName, RemoteName};
 use stead_fleet::{
     health::{Health, InspectOptions, ProbeOptions, evaluate, inspect, probe},
+    observe::Facts,
     remote::{RemoteError, Remotes},
     shell::{MEMBER, NoShell, Shell},
 };
@@ -112,6 +113,18 @@ pub enum Selector {
     Local,
 }
 
+/// Access to a cluster's API and to its members' shells.
+pub struct Connection {
+    pub client: Client,
+    pub shell: Box<dyn Shell>,
+}
+
+impl Connection {
+    async fn new(client: Client, shell: ShellOptions<'_>) -> Result<Self, FleetError> {
+        Ok(Self { shell: shell.resolve(&client).await?, client })
+    }
+}
+
 /// A cluster as seen from this host. Every call connects again, so it keeps working while members restart.
 #[derive(Debug, Clone)]
 pub struct Target<'a> {
@@ -149,48 +162,72 @@ impl Target<'_> {
     /// Evaluates the quorum and the members. An unreachable cluster is reported in the returned value, not as an
     /// error.
     pub async fn health(&self, shell: ShellOptions<'_>) -> Result<Health, FleetError> {
+        Ok(self.probe(shell).await?.0)
+    }
+
+    /// Adds the slower checks to the result of [`Self::health`], except that of the loss of members.
+    pub async fn inspect(&self, health: Health, shell: ShellOptions<'_>) -> Health {
+        self.inspect_through(None, health, shell, None).await.0
+    }
+
+    /// Makes all checks through one connection. Also returns what they have observed, if a plan can use it.
+    pub async fn full_health(
+        &self,
+        shell: ShellOptions<'_>,
+        policy: &Policy,
+    ) -> Result<(Health, Option<(Connection, Facts)>), FleetError> {
+        let (health, connection) = self.probe(shell).await?;
+        Ok(self.inspect_through(connection, health, shell, Some(policy)).await)
+    }
+
+    async fn probe(&self, shell: ShellOptions<'_>) -> Result<(Health, Option<Connection>), FleetError> {
         let client = match self.any_client().await {
             Err(e) if e.is_bad_input() => return Err(e),
             client => client.ok(),
         };
-        let health = self.check_once(shell, client.as_ref()).await?;
+        let (health, connection) = self.check_once(shell, client).await?;
         let quorum = health.quorum;
         if quorum.holds != Some(false) || quorum.answering < quorum.needed {
-            return Ok(health);
+            return Ok((health, connection));
         }
         // A majority of the members responds, but the database does not. The cause may be a leader election or an
         // overloaded host, so check again.
-        let client = self.any_client().await.ok();
-        self.check_once(shell, client.as_ref()).await
+        self.check_once(shell, self.any_client().await.ok()).await
     }
 
-    /// Adds the slower checks to the result of [`Self::health`]. Without a policy, the loss of members is not checked.
-    pub async fn inspect(
+    async fn inspect_through(
         &self,
+        connection: Option<Connection>,
         mut health: Health,
         shell: ShellOptions<'_>,
         policy: Option<&Policy>,
-    ) -> Health {
+    ) -> (Health, Option<(Connection, Facts)>) {
         if health.quorum.holds != Some(true) {
-            return health;
+            return (health, None);
         }
         let connect = async {
-            let client = self.any_client().await?;
+            let connection = match connection {
+                Some(connection) => connection,
+                None => Connection::new(self.any_client().await?, shell).await?,
+            };
             let is_restricted = match &self.selector {
-                Selector::Remote(name) => self.remotes().get(name)?.restriction(&client).await?.is_some(),
+                Selector::Remote(name) => {
+                    self.remotes().get(name)?.restriction(&connection.client).await?.is_some()
+                }
                 _ => false,
             };
-            Ok::<_, FleetError>((shell.resolve(&client).await?, client, is_restricted))
+            Ok::<_, FleetError>((connection, is_restricted))
         };
         match Box::pin(connect).await {
-            Ok((shell, client, is_restricted)) => {
-                let options =
-                    InspectOptions { client: &client, shell: shell.as_ref(), is_restricted, policy };
-                Box::pin(inspect(health, options)).await
+            Ok((connection, is_restricted)) => {
+                let Connection { client, shell } = &connection;
+                let options = InspectOptions { client, shell: shell.as_ref(), is_restricted, policy };
+                let (health, facts) = Box::pin(inspect(health, options)).await;
+                (health, facts.map(|facts| (connection, facts)))
             }
             Err(e) => {
                 health.add_failed_check(None, "storage and instances", &stead_os::chain(&e));
-                health
+                (health, None)
             }
         }
     }
@@ -198,20 +235,22 @@ impl Target<'_> {
     async fn check_once(
         &self,
         shell: ShellOptions<'_>,
-        client: Option<&Client>,
-    ) -> Result<Health, FleetError> {
-        let shell: Box<dyn Shell> = match client {
-            Some(client) => shell.resolve(client).await?,
-            None => Box::new(NoShell),
+        client: Option<Client>,
+    ) -> Result<(Health, Option<Connection>), FleetError> {
+        let connection = match client {
+            Some(client) => Some(Connection::new(client, shell).await?),
+            None => None,
         };
+        let client = connection.as_ref().map(|connection| &connection.client);
         let known = self.known_members(client).await?;
         let options = ProbeOptions {
             client,
             contact_members: &|known| Box::pin(self.contact_members(known)),
             cache_dir: &self.host.fleet(),
-            shell: shell.as_ref(),
+            shell: connection.as_ref().map_or(&NoShell, |connection| connection.shell.as_ref()),
         };
-        Ok(evaluate(&probe(options, known).await))
+        let health = evaluate(&probe(options, known).await);
+        Ok((health, connection))
     }
 
     /// Returns the cached list of members.

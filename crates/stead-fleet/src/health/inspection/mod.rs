@@ -20,6 +20,7 @@ use super::{ApiState, Health, MemberHealth, Problem};
 use crate::{
     daemon::DetectError,
     observe::{
+        Facts,
         snapshot::snapshot,
         storage::{Disk, Pool},
     },
@@ -146,10 +147,10 @@ impl Inspector<'_> {
     }
 }
 
-/// Adds the slower checks to `health`, if the cluster has a quorum.
-pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health {
+/// Adds the slower checks to `health`, if the cluster has a quorum. Also returns the facts that they have gathered, if any.
+pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> (Health, Option<Facts>) {
     if health.quorum.holds != Some(true) {
-        return health;
+        return (health, None);
     }
     let (ready, absent): (Vec<_>, Vec<_>) = health.members.iter().partition(|m| can_be_inspected(m));
     let ready = ready.iter().map(|m| m.name.as_str()).collect();
@@ -191,15 +192,15 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> Health 
     health
         .add([of_raft, of_networks, of_images, of_engine, of_instances, of_volumes, of_protection].concat());
     health.quorum.may_lose = health.failure_tolerance();
-    if let Some((facts, policy)) = facts.zip(options.policy) {
+    if let Some((facts, policy)) = facts.as_ref().zip(options.policy) {
         health.add(quotas::problems(&facts.instances, &facts.resources));
-        losses::add(&mut health, snapshot(&facts), policy);
+        losses::add(&mut health, snapshot(facts), policy);
     }
     health.inspection.recovery_points = recovery_points;
     health.inspection.pools = pools;
     health.inspection.database_disks = database_disks;
     health.inspection.is_complete = health.inspection.not_checked.is_empty();
-    health
+    (health, facts)
 }
 
 /// Returns whether requests reach the member. Those to any other would each hang until their timeout.

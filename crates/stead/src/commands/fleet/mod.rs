@@ -57,7 +57,7 @@ use stead_fleet::{
 use stead_incus::Client;
 use stead_operations::{
     fleet,
-    fleet::{Hosts, Selector},
+    fleet::{Connection, Hosts, Selector},
 };
 use stead_placement::{
     Policy,
@@ -232,15 +232,15 @@ impl Target {
         Ok(self.resolve(app).health(shell.options(app, self.cluster.as_ref())).await?)
     }
 
-    /// Like [`Self::health`], with the slower checks.
-    async fn full_health(&self, app: &App, shell: &ShellArgument, policy: &Policy) -> Result<Health> {
-        Ok(self.inspect(app, shell, policy, self.health(app, shell).await?).await)
-    }
-
-    /// Adds the slower checks to the result of [`Self::health`].
-    async fn inspect(&self, app: &App, shell: &ShellArgument, policy: &Policy, health: Health) -> Health {
+    /// Like [`Self::health`], with the slower checks and what they have observed.
+    async fn full_health(
+        &self,
+        app: &App,
+        shell: &ShellArgument,
+        policy: &Policy,
+    ) -> Result<(Health, Option<(Connection, Facts)>)> {
         let shell = shell.options(app, self.cluster.as_ref());
-        Box::pin(self.resolve(app).inspect(health, shell, Some(policy))).await
+        Ok(Box::pin(self.resolve(app).full_health(shell, policy)).await?)
     }
 
     fn hosts<'a>(&'a self, app: &'a App, argument: &'a ShellArgument, shell: &'a dyn Shell) -> Hosts<'a> {

@@ -13,10 +13,11 @@ use jiff::Timestamp;
 use std::path::PathBuf;
 use stead_core::text::one_line;
 use stead_fleet::{
-    observe::{GatherOptions, snapshot::Rejections},
+    observe::{Facts, GatherOptions, snapshot::Rejections},
     plan,
     plan::{ObserveOptions, goal::Goal},
     rebalance::journal::Journal,
+    shell::Shell,
 };
 use stead_incus::Client;
 use stead_placement::{Objective, Plan as Planned, Policy, Snapshot, load::peak_ppm, plan::Move};
@@ -108,12 +109,30 @@ impl PlanArgs {
         on_wait: &dyn Fn(String),
     ) -> Result<plan::ClusterPlan> {
         let shell = self.target.shell(app, &self.shell, client).await?;
+        self.compute_from(app, (client, shell.as_ref()), None, policy, on_wait).await
+    }
+
+    /// Like [`Self::compute`], but observes the cluster only if there are no `facts`.
+    pub(super) async fn compute_from(
+        &self,
+        app: &App,
+        (client, shell): (&Client, &dyn Shell),
+        facts: Option<Facts>,
+        policy: &Policy,
+        on_wait: &dyn Fn(String),
+    ) -> Result<plan::ClusterPlan> {
         let journals = directory(app);
         let rejections = recorded_rejections(app, client).await?;
         let gather = GatherOptions { cache_dir: Some(&journals), on_wait };
-        let options = ObserveOptions { gather, shell: shell.as_ref(), rejections: &rejections };
+        let options = ObserveOptions { gather, shell, rejections: &rejections };
         let goal = Goal::Balance(self.objective());
-        self.target.with_quorum(app, plan::for_cluster(client, policy, &goal, options)).await
+        let planned = async {
+            match facts {
+                Some(facts) => Box::pin(plan::for_facts(client, facts, policy, &goal, options)).await,
+                None => plan::for_cluster(client, policy, &goal, options).await,
+            }
+        };
+        self.target.with_quorum(app, planned).await
     }
 }
 

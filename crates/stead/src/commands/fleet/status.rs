@@ -12,6 +12,7 @@ use clap::{Args, ValueHint};
 use jiff::Timestamp;
 use std::{path::PathBuf, time::Duration};
 use stead_fleet::health::overview::Overview;
+use stead_operations::fleet::Connection;
 use stead_placement::Policy;
 
 /// Show a cluster's members, their resource usage, and what a rebalance would change.
@@ -89,18 +90,20 @@ async fn load_overview(
     policy: &Policy,
     on_wait: &dyn Fn(String),
 ) -> Result<Overview> {
-    let (target, shell) = (&how.target, &how.shell);
-    let health = target.health(app, shell).await?;
-    // Without a quorum, only the health report is available, so no plan is computed.
-    let has_quorum = health.quorum.holds == Some(true);
-    let plan = async {
-        Ok::<_, Error>(match has_quorum {
-            true => Some(Box::pin(how.compute(app, &target.client(app).await?, policy, on_wait)).await?),
-            false => None,
-        })
+    let target = &how.target;
+    let (health, observed) = target.full_health(app, &how.shell, policy).await?;
+    let planned = match observed {
+        Some((Connection { client, shell }, facts)) => {
+            target.warn_if_newer(app, &client).await;
+            let access = (&client, shell.as_ref());
+            Some(Box::pin(how.compute_from(app, access, Some(facts), policy, on_wait)).await?)
+        }
+        None if health.quorum.holds == Some(true) => {
+            Some(Box::pin(how.compute(app, &target.client(app).await?, policy, on_wait)).await?)
+        }
+        // Without a quorum, only the health report is available, so no plan is computed.
+        None => None,
     };
-    let (health, planned) = tokio::join!(target.inspect(app, shell, policy, health), plan);
-    let planned = planned?;
     let planned = planned.as_ref().map(|planned| (planned, policy));
     Ok(Overview::new(name(&how.target), Timestamp::now(), health, planned))
 }
