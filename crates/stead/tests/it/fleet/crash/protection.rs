@@ -76,7 +76,10 @@ fn fails_over_and_back(lab: &Lab, units: &[Unit<'_>]) {
     ))));
     let written = Vec::from_iter(units.iter().map(Unit::write));
     lab.f.w.ok(&["heal", lab.f.name, SOURCE]);
-    within(RECOVERY_TIMEOUT, "the member is back", || lab.f.member_status(SOURCE) == "Online");
+    // The member counts as online before its daemon reports on its instances.
+    within(RECOVERY_TIMEOUT, "the member is back", || {
+        lab.f.member_status(SOURCE) == "Online" && lab.f.instances().iter().all(|i| i.status != "Error")
+    });
     let running = || lab.f.instances().iter().filter(|instance| instance.status != "Stopped").count();
     assert_eq!(running(), units.len());
     lab.rerun(|| lab.f.run_fleet(&["restore", SOURCE]));
