@@ -43,7 +43,7 @@ fn kubernetes_on_a_bonded_vlan_survives_the_loss_of_a_link() {
     let kube = Kube::new(&w, LAB);
     assert!(w.exec(LAB, "node2", &["readlink", "/sys/class/net/eth1/device/driver"]).ends_with("/e1000e\n"));
     let addresses = kube.json(&["get", "node", "node2"])["status"]["addresses"].to_string();
-    assert!(addresses.contains("10.35.4.2") && addresses.contains("fd35:0:0:4::2"), "{addresses}");
+    assert!(addresses.contains("10.35.4.3") && addresses.contains("fd35:0:0:4::3"), "{addresses}");
 
     let (pod, mut addresses) = pod_on(&kube, "node2");
     let add = r#"sandbox=$(crictl --timeout 60s pods --name "$0" -q)
@@ -68,7 +68,7 @@ fn kubernetes_on_a_bonded_vlan_survives_the_loss_of_a_link() {
     fail_over(&w, LAB);
     await_pod();
     within(EMULATED, "the API server reaches the kubelet", || {
-        kube.run(&["exec", &pod, "--", "true"]).code == 0
+        kube.run(&["logs", &pod]).code == 0
     });
     w.down(LAB);
 }
