@@ -30,6 +30,10 @@ const OTHER: &str = "bench-lab-other";
 const NODES: &str = "image: kubernetes-node\nmachine: {backend: namespace}\n";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECTIONS: u32 = 20_000;
+/// Runs a command in the network namespace and the CPU cgroup of the process `$0`. Outside its node's cgroup, a client would get as
+/// much CPU time as all the servers together.
+const ON_NODE: &str = r#"cgroup=$(awk -F: '$2 ~ /^cpu(,|$)/ { v1 = "/cpu" $3 } $1 == 0 { v2 = $3 } END { print v1 ? v1 : v2 }' /proc/$0/cgroup)
+echo $$ >/sys/fs/cgroup$cgroup/cgroup.procs; exec nsenter --net=/proc/$0/ns/net "$@""#;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     ["kubernetes-node", "lab"].into_iter().try_for_each(|image| bench.image(image))?;
@@ -80,8 +84,8 @@ fn connections(bench: &Bench) -> Result<(f64, f64)> {
             / (f64::from(CONNECTIONS) - failed))
     };
     let wrk = || {
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/proc/{}/ns/net", bench.machine_pid(NAME, "tester1")?));
+        let mut command = Command::new("sh");
+        command.args(["-ec", ON_NODE, &bench.machine_pid(NAME, "tester1")?.to_string()]);
         command.args(["wrk", "-t1", "-c100", "-d3s", "-HConnection: close", &format!("http://{address}/")]);
         let text = output(&mut command)?;
         let rate =
