@@ -67,9 +67,7 @@ fn kubernetes_on_a_bonded_vlan_survives_the_loss_of_a_link() {
     await_pod();
     fail_over(&w, LAB);
     await_pod();
-    within(EMULATED, "the API server reaches the kubelet", || {
-        kube.run(&["logs", &pod]).code == 0
-    });
+    within(EMULATED, "the API server reaches the kubelet", || kube.run(&["logs", &pod]).code == 0);
     w.down(LAB);
 }
 

@@ -7,10 +7,15 @@ use client::Client;
 use futures_util::{StreamExt as _, future::join_all, stream};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
-    cell::RefCell,
     io::{self, BufWriter, Stdout, Write as _},
+    iter,
     net::UdpSocket,
     process::ExitCode,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
+    thread,
     time::{Duration, Instant},
 };
 use stead_spec::connections::{Event, Mode, Request, State};
@@ -21,6 +26,9 @@ use tokio::{
 
 /// How many connections are being opened at the same time. More would overflow the backlog of many servers.
 const PARALLEL: usize = 100;
+/// How many threads open the connections of a count. Over virtual links, the kernel does the work of routers and of the server's
+/// network stack in the client's calls, so one thread limits the rate.
+const THREADS: usize = 2;
 /// The pause between two requests on a held connection.
 const HOLD_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause before a workload's next new connection.
@@ -31,7 +39,9 @@ const MAX_LANES: u64 = 600;
 struct Run {
     request: Request,
     began: Instant,
-    output: RefCell<BufWriter<Stdout>>,
+    output: Mutex<BufWriter<Stdout>>,
+    /// The number of the next connection of a count.
+    next: AtomicU32,
     /// Limits the held connections that are being opened.
     opening: Semaphore,
 }
@@ -40,11 +50,24 @@ pub fn main(request: &str) -> io::Result<ExitCode> {
     let request: Request = serde_json::from_str(request)?;
     let limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?;
-    let output = RefCell::new(BufWriter::new(io::stdout()));
-    let run = Run { request, began: Instant::now(), output, opening: Semaphore::new(PARALLEL) };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let succeeded = runtime.block_on(run.perform());
-    run.output.into_inner().flush()?;
+    let run = Run {
+        request,
+        began: Instant::now(),
+        output: Mutex::new(BufWriter::new(io::stdout())),
+        next: AtomicU32::new(1),
+        opening: Semaphore::new(PARALLEL),
+    };
+    let perform = || -> io::Result<bool> {
+        Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run.perform()))
+    };
+    let succeeded = thread::scope(|scope| {
+        // If another thread cannot start, this one opens all connections.
+        for _ in (1..THREADS).filter(|_| matches!(run.request.mode, Mode::Count { .. })) {
+            let _ = thread::Builder::new().spawn_scoped(scope, perform);
+        }
+        perform()
+    })?;
+    run.output.into_inner().unwrap_or_else(PoisonError::into_inner).flush()?;
     Ok(if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -53,7 +76,9 @@ impl Run {
         match &self.request.mode {
             Mode::Count { count } => {
                 let open = async |number| drop(self.open(number).await);
-                stream::iter(1..=*count).for_each_concurrent(PARALLEL, open).await;
+                let numbers = iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
+                let numbers = numbers.take_while(|number| number <= count);
+                stream::iter(numbers).for_each_concurrent(PARALLEL / THREADS, open).await;
             }
             Mode::Hold { count, for_us } => {
                 join_all((1..=*count).map(|number| self.hold(number, Some(Duration::from_micros(*for_us)))))
@@ -136,8 +161,8 @@ impl Run {
     }
 
     fn report(&self, number: u32, state: State) {
+        let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let event = Event { number, at_us: self.now_us(), state };
-        let mut output = self.output.borrow_mut();
         let written = serde_json::to_writer(&mut *output, &event).map_err(io::Error::from).and_then(|()| {
             output.write_all(b"\n")?;
             if matches!(self.request.mode, Mode::Count { .. }) { Ok(()) } else { output.flush() }
