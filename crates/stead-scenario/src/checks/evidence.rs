@@ -24,6 +24,7 @@ pub(super) fn missing<T>(observation: impl Into<String>, step: impl Into<String>
 }
 
 /// A time during which the system demonstrably kept a value.
+#[derive(Clone, Copy)]
 pub(super) struct Survival {
     /// When every change that can explain the read had been acknowledged.
     pub written_us: u64,

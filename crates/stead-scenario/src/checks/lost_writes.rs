@@ -2,7 +2,7 @@
 
 use super::{
     Check, Subject, Topic, counted,
-    data::{Key, Keys, Loss, Shape, elements, is_final},
+    data::{Disappearance, Key, Keys, Loss, Shape, is_final},
     evidence::{Evidence, missing},
     finding::{Judgement, MAX_EVIDENCE},
 };
@@ -109,31 +109,10 @@ fn disagreement(history: &History, key: &Key<'_>) -> Option<Judgement> {
     Some(Judgement::failed(summary, other.start_us).blaming(other, [first].into_iter().chain(writes)))
 }
 
-/// Finds a read of a set that lacks an element which an earlier read has found, even if its `add` was never acknowledged.
 fn vanished_element(key: &Key<'_>) -> Option<Judgement> {
-    let reads: Vec<&Operation> = key.reads().filter(|read| !read.may_lag).collect();
-    let mut by_end = reads.clone();
-    by_end.sort_by_key(|read| read.end_us);
-    let mut by_end = by_end.into_iter().peekable();
-    // Each element with the first read that has found it, in that order.
-    let mut sightings: Vec<(&IValue, &Operation)> = Vec::new();
-    let mut known: HashSet<&IValue> = HashSet::default();
-    for read in reads {
-        while let Some(earlier) = by_end.next_if(|earlier| earlier.end_us < Some(read.start_us)) {
-            for element in elements(earlier) {
-                if known.insert(element) {
-                    sightings.push((element, earlier));
-                }
-            }
-        }
-        let present: HashSet<&IValue> = elements(read).iter().collect();
-        if let Some((element, earlier)) = sightings.iter().find(|(element, _)| !present.contains(element)) {
-            let summary =
-                format!("a read lacks the element {}, which an earlier read has found", shown(element));
-            return Some(Judgement::failed(summary, read.start_us).blaming(read, [*earlier]));
-        }
-    }
-    None
+    let Disappearance { element, found_by, read } = key.disappearance()?;
+    let summary = format!("a read lacks the element {}, which an earlier read has found", shown(element));
+    Some(Judgement::failed(summary, read.start_us).blaming(read, [found_by]))
 }
 
 fn report(history: &History, losses: &[Loss<'_>], total: usize) -> Option<Judgement> {

@@ -4,7 +4,7 @@
 mod register;
 mod set;
 
-pub(super) use set::elements;
+pub(super) use set::{Disappearance, elements};
 
 use super::{
     Subject, counted,
@@ -14,6 +14,7 @@ use super::{
 use crate::history::{Action, History, Operation, Outcome, shown};
 use foldhash::{HashMap, HashSet};
 use ijson::IValue;
+use std::cell::OnceCell;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
@@ -28,6 +29,8 @@ pub(super) struct Key<'a> {
     pub shape: Shape,
     /// Sorted by their start.
     pub operations: Vec<&'a Operation>,
+    /// Stays empty for a register.
+    review: OnceCell<set::Review<'a>>,
 }
 
 /// The keys of the workloads that a check judges.
@@ -75,7 +78,7 @@ impl<'a> Keys<'a> {
         let mut keys = Self::default();
         for operations in all {
             match shape_of(&operations) {
-                Ok(shape) => keys.judged.push(Key { shape, operations }),
+                Ok(shape) => keys.judged.push(Key { shape, operations, review: OnceCell::new() }),
                 Err(reason) => keys.unjudged.push(reason),
             }
         }
@@ -162,44 +165,34 @@ impl<'a> Key<'a> {
 
     /// Returns the acknowledged changes that a later operation did not see. The key must have no phantom.
     pub fn losses(&self) -> Vec<Loss<'a>> {
-        let reads: Vec<&Operation> = self.observations().filter(|read| !read.lags()).collect();
         match self.shape {
-            Shape::Register => register::losses(self, &reads),
-            Shape::Set => set::losses(self, &reads),
+            Shape::Register => register::losses(self),
+            Shape::Set => self.review().losses(self),
         }
     }
 
+    /// Returns `None` for a register.
+    pub fn disappearance(&self) -> Option<Disappearance<'a>> {
+        (self.shape == Shape::Set).then(|| self.review().disappearance())?
+    }
+
     fn phantom(&self) -> Option<Phantom<'a>> {
-        let sources = self.sources();
-        let phantoms = self.observations().filter_map(|read| {
-            let value = match self.shape {
-                Shape::Register => read
-                    .observed()
-                    .filter(|value| !value.is_null() && possible_sources(&sources, value, read) == 0),
-                Shape::Set => set::surplus(read, |element| possible_sources(&sources, element, read)),
-            };
-            Some(Phantom { read, value: value? })
-        });
-        phantoms.min_by_key(|phantom| phantom.read.end_us)
+        match self.shape {
+            Shape::Register => register::phantom(self),
+            Shape::Set => self.review().phantom,
+        }
     }
 
     /// Returns the longest survival that each read or successful `cas` shows.
     fn survivals(&self) -> Vec<Survival> {
-        let sources: HashMap<&IValue, _> =
-            self.sources().into_iter().map(|(value, changes)| (value, settled(&changes))).collect();
-        let mut survivals = Vec::new();
-        for read in self.observations() {
-            let values = match (self.shape, read.observed()) {
-                (Shape::Set, _) => elements(read),
-                (Shape::Register, Some(value)) if !value.is_null() => std::slice::from_ref(value),
-                // An empty store also returns null.
-                (Shape::Register, _) => continue,
-            };
-            let times_us = values.iter().filter_map(|value| stored_us(sources.get(value)?, read));
-            survivals
-                .extend(times_us.min().map(|written_us| Survival { written_us, read_us: read.start_us }));
+        match self.shape {
+            Shape::Register => register::survivals(self),
+            Shape::Set => self.review().survivals.clone(),
         }
-        survivals
+    }
+
+    fn review(&self) -> &set::Review<'a> {
+        self.review.get_or_init(|| set::Review::of(self))
     }
 
     /// Returns the changes that may have stored each value, sorted by their start.
@@ -215,19 +208,36 @@ impl<'a> Key<'a> {
     }
 }
 
-/// Returns for each of `changes` its start, and when it and all earlier ones had been acknowledged. They are sorted by their start.
-fn settled(changes: &[&Operation]) -> Vec<(u64, u64)> {
-    let step = |latest_us: &mut u64, change: &&Operation| {
-        *latest_us = change.acknowledged_us().unwrap_or(u64::MAX).max(*latest_us);
-        Some((change.start_us, *latest_us))
-    };
-    changes.iter().scan(0, step).collect()
+/// The changes that may have stored one value, sorted by their start.
+#[derive(Default)]
+struct Sources(Vec<Source>);
+
+struct Source {
+    start_us: u64,
+    /// The time by which this change and all earlier ones had taken effect, or `u64::MAX` if that is not known.
+    stored_us: u64,
 }
 
-/// Returns when all the changes that can explain a read had been acknowledged.
-fn stored_us(settled: &[(u64, u64)], read: &Operation) -> Option<u64> {
-    let started = settled.partition_point(|(start_us, _)| Some(*start_us) <= read.end_us);
-    Some(settled[..started].last()?.1)
+impl Sources {
+    fn of(changes: &[&Operation]) -> Self {
+        let step = |latest_us: &mut u64, change: &&Operation| {
+            *latest_us = change.acknowledged_us().unwrap_or(u64::MAX).max(*latest_us);
+            Some(Source { start_us: change.start_us, stored_us: *latest_us })
+        };
+        let mut sources = Vec::with_capacity(changes.len());
+        sources.extend(changes.iter().scan(0, step));
+        Self(sources)
+    }
+
+    /// Counts the changes that had started by the end of `read`.
+    fn count_before(&self, read: &Operation) -> usize {
+        self.0.partition_point(|source| Some(source.start_us) <= read.end_us)
+    }
+
+    /// Returns the time by which all the changes that can explain a read had taken effect.
+    fn stored_us(&self, read: &Operation) -> Option<u64> {
+        Some(self.0[..self.count_before(read)].last()?.stored_us)
+    }
 }
 
 /// Unlike [`Operation::written`], this includes operations that have failed.
@@ -250,12 +260,6 @@ fn phantom_cause(attempts: &[&Operation], moment_us: u64) -> &'static str {
     } else {
         "more often than it was added"
     }
-}
-
-/// Counts the changes that may have stored `value` by the end of `read`.
-fn possible_sources(sources: &HashMap<&IValue, Vec<&Operation>>, value: &IValue, read: &Operation) -> usize {
-    let Some(changes) = sources.get(value) else { return 0 };
-    changes.partition_point(|change| Some(change.start_us) <= read.end_us)
 }
 
 fn unknown(operation: &Operation) -> String {

@@ -1,19 +1,12 @@
-//! Finds the reads of a register that return a value which had been overwritten.
+//! Finds the reads of a register that return a value which had been overwritten, or never stored.
 
-use super::{Key, Loss};
+use super::{Key, Loss, Phantom, Sources, Survival};
 use crate::history::Operation;
 use foldhash::HashMap;
 use ijson::IValue;
 
 /// The time by which a value had been stored for the last time. `None` is the initial null, which precedes everything.
 type StoredBy = Option<u64>;
-
-/// A change that may have stored a value.
-struct Source {
-    start_us: u64,
-    /// The latest end of this change and of those with the same value that started before it.
-    stored_by_us: u64,
-}
 
 /// A read, and the age of the value that it returned.
 #[derive(Clone, Copy)]
@@ -29,9 +22,30 @@ impl DatedRead<'_> {
     }
 }
 
-/// `reads` must be sorted by their start.
-pub(super) fn losses<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> Vec<Loss<'a>> {
-    let sources = sources(key, reads);
+pub(super) fn phantom<'a>(key: &Key<'a>) -> Option<Phantom<'a>> {
+    let sources = key.sources();
+    let phantoms = key.observations().filter_map(|read| {
+        let value = read.observed().filter(|value| !value.is_null())?;
+        let is_stored = sources.get(value).is_some_and(|changes| Some(changes[0].start_us) <= read.end_us);
+        (!is_stored).then_some(Phantom { read, value })
+    });
+    phantoms.min_by_key(|phantom| phantom.read.end_us)
+}
+
+pub(super) fn survivals(key: &Key<'_>) -> Vec<Survival> {
+    let sources: HashMap<&IValue, Sources> =
+        key.sources().into_iter().map(|(value, changes)| (value, Sources::of(&changes))).collect();
+    let survival = |read: &Operation| {
+        // An empty store also returns null.
+        let value = read.observed().filter(|value| !value.is_null())?;
+        Some(Survival { written_us: sources.get(value)?.stored_us(read)?, read_us: read.start_us })
+    };
+    key.observations().filter_map(survival).collect()
+}
+
+pub(super) fn losses<'a>(key: &Key<'a>) -> Vec<Loss<'a>> {
+    let reads: Vec<&Operation> = key.observations().filter(|read| !read.lags()).collect();
+    let sources = sources(key, &reads);
     let dated: Vec<DatedRead<'a>> =
         reads.iter().map(|read| DatedRead { read, stored_by: stored_by(&sources, read) }).collect();
 
@@ -58,13 +72,12 @@ pub(super) fn losses<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> Vec<Loss<'a>
     losses
 }
 
-fn stored_by(sources: &HashMap<&IValue, Vec<Source>>, read: &Operation) -> StoredBy {
-    let changes = sources.get(read.observed()?)?;
-    let started = changes.partition_point(|source| Some(source.start_us) <= read.end_us);
-    changes[..started].last().map(|source| source.stored_by_us)
+fn stored_by(sources: &HashMap<&IValue, Sources>, read: &Operation) -> StoredBy {
+    sources.get(read.observed()?)?.stored_us(read)
 }
 
-fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a IValue, Vec<Source>> {
+/// Like [`Key::sources`], but also uses the evidence of `reads`.
+fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a IValue, Sources> {
     let mut first_seen_us: HashMap<&IValue, u64> = HashMap::default();
     for read in reads {
         let Some(value) = read.observed() else { continue };
@@ -73,18 +86,13 @@ fn sources<'a>(key: &Key<'a>, reads: &[&'a Operation]) -> HashMap<&'a IValue, Ve
     }
     let mut all = HashMap::default();
     for (value, changes) in key.sources() {
+        let mut sources = Sources::of(&changes);
         // A read of a value that only one change stores shows that this change has taken effect.
-        let is_unique = changes.len() == 1 && !value.is_null();
-        let seen_us = match first_seen_us.get(value) {
-            Some(seen_us) if is_unique => *seen_us,
-            _ => u64::MAX,
-        };
-        let mut stored_by_us = 0;
-        let mut sources = Vec::with_capacity(changes.len());
-        for change in changes {
-            let end_us = change.acknowledged_us().unwrap_or(u64::MAX).min(seen_us);
-            stored_by_us = stored_by_us.max(end_us);
-            sources.push(Source { start_us: change.start_us, stored_by_us });
+        if let [only] = sources.0.as_mut_slice()
+            && !value.is_null()
+            && let Some(seen_us) = first_seen_us.get(value)
+        {
+            only.stored_us = only.stored_us.min(*seen_us);
         }
         all.insert(value, sources);
     }
