@@ -60,6 +60,9 @@ impl History {
         // The checks rely on this order, and another program may have written the file.
         history.operations.sort_by_start();
         history.faults.sort_by_key(|fault| fault.start_us);
+        if let Some(services) = &mut history.services {
+            services.exits.sort_by_key(|exit| exit.time_us);
+        }
         Ok(history)
     }
 }

@@ -22,9 +22,13 @@ pub(super) fn is_during(fault: &InjectedFault, exit: &Exit, grace_us: u64) -> bo
 /// `all` has the exits of the run, sorted by time.
 fn causes(fault: &InjectedFault, exit: &Exit, all: &[Exit]) -> bool {
     // A graceful stop can take longer than its fault, and a busy node can be slow to notice a kill.
+    let is_early = |exit: &Exit| exit.time_us + LOG_TOLERANCE_US < fault.start_us;
     let is_first_since_fault = |process: &Process| {
-        let mut since = all.iter().filter(|other| other.node == exit.node && other.is_of(process));
-        since.find(|other| fault.start_us <= other.time_us + LOG_TOLERANCE_US) == Some(exit)
+        if is_early(exit) || !exit.is_of(process) {
+            return false;
+        }
+        let mut since = all[all.partition_point(is_early)..].iter();
+        since.find(|other| other.node == exit.node && other.is_of(process)) == Some(exit)
     };
     let mut on_node =
         fault.parts.iter().filter(|part| part.node().is_none_or(|node| node.as_str() == exit.node));
