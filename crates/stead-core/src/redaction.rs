@@ -3,7 +3,7 @@
 //! Two methods are combined. Known secrets, such as the values in a cluster file's `environment`, are replaced wherever
 //! they occur. Unknown secrets are recognised by their form or by the word in front of them.
 
-use aho_corasick::AhoCorasick;
+use aho_corasick::{AhoCorasick, Input, Match, MatchKind};
 use memchr::memmem;
 use serde_json::Value;
 use std::{
@@ -357,13 +357,15 @@ fn is_word_part(byte: u8) -> bool {
 /// Returns the words that a secret may follow: the schemes of URLs, and those that end like a secret name or like `Bearer`.
 fn announcing_words(text: &str) -> Vec<Range<usize>> {
     const SCHEME_END: &str = "://";
-    // The search is several times slower if it ignores case by itself.
+    // The search uses vector instructions only if it is case-sensitive, and finds the leftmost match. No pattern begins with another.
     static ENDS: LazyLock<AhoCorasick> = LazyLock::new(|| {
-        AhoCorasick::new(SECRET_NAMES.into_iter().chain(["bearer", SCHEME_END]))
+        AhoCorasick::builder()
+            .match_kind(MatchKind::LeftmostFirst)
+            .build(SECRET_NAMES.into_iter().chain(["bearer", SCHEME_END]))
             .expect("the patterns are few")
     });
     let (lower, bytes) = (text.to_ascii_lowercase(), text.as_bytes());
-    let word = |found: aho_corasick::Match| {
+    let word = |found: Match| {
         let end = if &lower[found.range()] == SCHEME_END { found.start() } else { found.end() };
         if bytes.get(end).is_some_and(|next| is_word_part(*next)) {
             return None;
@@ -371,7 +373,9 @@ fn announcing_words(text: &str) -> Vec<Range<usize>> {
         let length = bytes[..end].iter().rev().take_while(|byte| is_word_part(**byte)).count();
         (length > 0).then_some(end - length..end)
     };
-    ENDS.find_overlapping_iter(&lower).filter_map(word).collect()
+    // Matches can overlap, as in `secretoken`.
+    let next = |last: &Match| ENDS.find(Input::new(&lower).range(last.start() + 1..));
+    std::iter::successors(ENDS.find(&lower), next).filter_map(word).collect()
 }
 
 /// Returns the maximal runs of at least `length` bytes that satisfy `is_part`, which must accept only ASCII. It looks at few of the

@@ -113,7 +113,7 @@ pub fn tail(path: &Path, max: u64) -> String {
         file.take(max).read_to_end(&mut text)?;
         Ok(text)
     };
-    String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
+    String::from_utf8_lossy_owned(read().unwrap_or_default())
 }
 
 /// Copies a sparse file to a new file with mode 0600. Uses a reflink if the filesystem supports it, and otherwise

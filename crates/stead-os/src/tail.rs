@@ -22,7 +22,7 @@ impl Tail {
     /// Replaces invalid UTF-8, which includes a first character that the limit has split.
     pub fn text(&self) -> String {
         let (front, back) = self.bytes.as_slices();
-        String::from_utf8_lossy(&[front, back].concat()).into_owned()
+        String::from_utf8_lossy_owned([front, back].concat())
     }
 }
 

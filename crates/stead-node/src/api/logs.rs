@@ -142,15 +142,13 @@ fn seek_back(file: Option<File>, lines: u64) -> io::Result<(Option<File>, u64)> 
         let start = at.saturating_sub(CHUNK as u64);
         let Some(part) = block.get_mut(..(at - start) as usize) else { break };
         file.read_exact_at(part, start)?;
-        for (i, byte) in part.iter().enumerate().rev() {
-            let position = start + i as u64;
-            // A newline at the end of the file does not start another line.
-            if *byte == b'\n' && position + 1 != end {
-                found += 1;
-                if found == lines {
-                    file.seek(SeekFrom::Start(position + 1))?;
-                    return Ok((Some(file), 0));
-                }
+        let line_starts = memchr::memrchr_iter(b'\n', part).map(|newline| start + newline as u64 + 1);
+        // A newline at the end of the file does not start another line.
+        for line_start in line_starts.filter(|line_start| *line_start != end) {
+            found += 1;
+            if found == lines {
+                file.seek(SeekFrom::Start(line_start))?;
+                return Ok((Some(file), 0));
             }
         }
         at = start;
