@@ -125,6 +125,19 @@ impl Connection {
     }
 }
 
+/// The result of all health checks.
+pub struct FullHealth {
+    pub health: Health,
+    /// Missing if the checks have observed too little for a plan.
+    pub observed: Option<Observed>,
+}
+
+/// What the health checks have gathered, and through which connection.
+pub struct Observed {
+    pub connection: Connection,
+    pub facts: Facts,
+}
+
 /// A cluster as seen from this host. Every call connects again, so it keeps working while members restart.
 #[derive(Debug, Clone)]
 pub struct Target<'a> {
@@ -167,15 +180,15 @@ impl Target<'_> {
 
     /// Adds the slower checks to the result of [`Self::health`], except that of the loss of members.
     pub async fn inspect(&self, health: Health, shell: ShellOptions<'_>) -> Health {
-        self.inspect_through(None, health, shell, None).await.0
+        self.inspect_through(None, health, shell, None).await.health
     }
 
-    /// Makes all checks through one connection. Also returns what they have observed, if a plan can use it.
+    /// Makes all checks through one connection.
     pub async fn full_health(
         &self,
         shell: ShellOptions<'_>,
         policy: &Policy,
-    ) -> Result<(Health, Option<(Connection, Facts)>), FleetError> {
+    ) -> Result<FullHealth, FleetError> {
         let (health, connection) = self.probe(shell).await?;
         Ok(self.inspect_through(connection, health, shell, Some(policy)).await)
     }
@@ -201,9 +214,9 @@ impl Target<'_> {
         mut health: Health,
         shell: ShellOptions<'_>,
         policy: Option<&Policy>,
-    ) -> (Health, Option<(Connection, Facts)>) {
+    ) -> FullHealth {
         if health.quorum.holds != Some(true) {
-            return (health, None);
+            return FullHealth { health, observed: None };
         }
         let connect = async {
             let connection = match connection {
@@ -223,11 +236,11 @@ impl Target<'_> {
                 let Connection { client, shell } = &connection;
                 let options = InspectOptions { client, shell: shell.as_ref(), is_restricted, policy };
                 let (health, facts) = Box::pin(inspect(health, options)).await;
-                (health, facts.map(|facts| (connection, facts)))
+                FullHealth { health, observed: facts.map(|facts| Observed { connection, facts }) }
             }
             Err(e) => {
                 health.add_failed_check(None, "storage and instances", &stead_os::chain(&e));
-                (health, None)
+                FullHealth { health, observed: None }
             }
         }
     }

@@ -53,7 +53,7 @@ impl Run for Health {
             super::restore_database::warn_if_unfinished(app, &self.target).await;
             let mut last: Option<Found> = None;
             loop {
-                let (health, _) = self.target.full_health(app, &self.shell, &policy).await?;
+                let health = self.target.full_health(app, &self.shell, &policy).await?.health;
                 if last.as_ref().is_none_or(|last| has_changed(last, &health)) {
                     self.show(app, &health)?;
                 }

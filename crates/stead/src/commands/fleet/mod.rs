@@ -57,7 +57,7 @@ use stead_fleet::{
 use stead_incus::Client;
 use stead_operations::{
     fleet,
-    fleet::{Connection, Hosts, Selector},
+    fleet::{FullHealth, Hosts, Selector},
 };
 use stead_placement::{
     Policy,
@@ -233,12 +233,7 @@ impl Target {
     }
 
     /// Like [`Self::health`], with the slower checks and what they have observed.
-    async fn full_health(
-        &self,
-        app: &App,
-        shell: &ShellArgument,
-        policy: &Policy,
-    ) -> Result<(Health, Option<(Connection, Facts)>)> {
+    async fn full_health(&self, app: &App, shell: &ShellArgument, policy: &Policy) -> Result<FullHealth> {
         let shell = shell.options(app, self.cluster.as_ref());
         Ok(Box::pin(self.resolve(app).full_health(shell, policy)).await?)
     }

@@ -109,14 +109,15 @@ impl PlanArgs {
         on_wait: &dyn Fn(String),
     ) -> Result<plan::ClusterPlan> {
         let shell = self.target.shell(app, &self.shell, client).await?;
-        self.compute_from(app, (client, shell.as_ref()), None, policy, on_wait).await
+        self.compute_from(app, client, shell.as_ref(), None, policy, on_wait).await
     }
 
     /// Like [`Self::compute`], but observes the cluster only if there are no `facts`.
     pub(super) async fn compute_from(
         &self,
         app: &App,
-        (client, shell): (&Client, &dyn Shell),
+        client: &Client,
+        shell: &dyn Shell,
         facts: Option<Facts>,
         policy: &Policy,
         on_wait: &dyn Fn(String),

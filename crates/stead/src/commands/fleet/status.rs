@@ -12,7 +12,7 @@ use clap::{Args, ValueHint};
 use jiff::Timestamp;
 use std::{path::PathBuf, time::Duration};
 use stead_fleet::health::overview::Overview;
-use stead_operations::fleet::Connection;
+use stead_operations::fleet::{Connection, FullHealth, Observed};
 use stead_placement::Policy;
 
 /// Show a cluster's members, their resource usage, and what a rebalance would change.
@@ -91,12 +91,14 @@ async fn load_overview(
     on_wait: &dyn Fn(String),
 ) -> Result<Overview> {
     let target = &how.target;
-    let (health, observed) = target.full_health(app, &how.shell, policy).await?;
+    let FullHealth { health, observed } = target.full_health(app, &how.shell, policy).await?;
     let planned = match observed {
-        Some((Connection { client, shell }, facts)) => {
+        Some(Observed { connection: Connection { client, shell }, facts }) => {
             target.warn_if_newer(app, &client).await;
-            let access = (&client, shell.as_ref());
-            Some(Box::pin(how.compute_from(app, access, Some(facts), policy, on_wait)).await?)
+            Some(
+                Box::pin(how.compute_from(app, &client, shell.as_ref(), Some(facts), policy, on_wait))
+                    .await?,
+            )
         }
         None if health.quorum.holds == Some(true) => {
             Some(Box::pin(how.compute(app, &target.client(app).await?, policy, on_wait)).await?)

@@ -181,7 +181,7 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
         if !args.unattended {
             return Ok(());
         }
-        let (health, _) = args.moving.target.full_health(app, &args.moving.shell, &session.policy).await?;
+        let health = args.moving.target.full_health(app, &args.moving.shell, &session.policy).await?.health;
         let problems = Vec::from_iter(health.problems.iter().map(Problem::sentence)).join("; ");
         let text = format!("the cluster is not healthy, so no member was upgraded: {problems}");
         if problems.is_empty() {
