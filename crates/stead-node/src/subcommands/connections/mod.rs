@@ -61,9 +61,11 @@ pub fn main(request: &str) -> io::Result<ExitCode> {
         Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run.perform()))
     };
     let succeeded = thread::scope(|scope| {
-        // If another thread cannot start, this one opens all connections.
-        for _ in (1..THREADS).filter(|_| matches!(run.request.mode, Mode::Count { .. })) {
-            let _ = thread::Builder::new().spawn_scoped(scope, perform);
+        if matches!(run.request.mode, Mode::Count { .. }) {
+            for _ in 1..THREADS {
+                // If a thread cannot start, the others open its connections.
+                let _ = thread::Builder::new().spawn_scoped(scope, perform);
+            }
         }
         perform()
     })?;
