@@ -1,7 +1,7 @@
 //! Errors returned by the agent client.
 
 use crate::{frame::MAX_PAYLOAD, tls::TlsError};
-use std::{error::Error as StdError, io, net::SocketAddr};
+use std::{error::Error as StdError, io, net::SocketAddr, time::Duration};
 use stead_core::{Failure, FailureKind, NodeName};
 use stead_spec::agent::ErrorBody;
 
@@ -23,6 +23,9 @@ pub enum ClientError {
         #[source]
         source: io::Error,
     },
+    /// The request was sent over a working connection, but its result did not arrive in time.
+    #[error("cannot {operation} on {node}: the request timed out after {:.0} s", time_limit.as_secs_f64())]
+    Timeout { operation: &'static str, node: NodeName, time_limit: Duration },
     /// The client or the node rejected the other's certificate.
     #[error("cannot {operation} on {node}: TLS handshake with {address} failed")]
     Tls {
@@ -86,9 +89,9 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Returns whether the agent could not be reached, in which case a retry may succeed.
+    /// Returns whether the agent could not be reached or did not answer, in which case a retry may succeed.
     pub fn is_unreachable(&self) -> bool {
-        matches!(self, Self::Unreachable { .. })
+        matches!(self, Self::Unreachable { .. } | Self::Timeout { .. })
     }
     /// Returns whether the agent requires a newer protocol version, in which case a retry cannot succeed.
     pub fn is_version_mismatch(&self) -> bool {

@@ -67,7 +67,7 @@ impl Client {
                     return Ok(value);
                 }
                 // The node may have closed the connection or rebooted. Retry on a new connection.
-                Err(ClientError::Unreachable { .. }) => {}
+                Err(error) if error.is_unreachable() => {}
                 Err(error) => return Err(error),
             }
         }
@@ -201,9 +201,9 @@ impl Client {
             let _ = sender.ready().await;
             serde_json::from_slice(&bytes).map_err(|error| self.protocol(operation, error))
         };
-        timeout(time_limit, exchange)
-            .await
-            .unwrap_or_else(|_| Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())))
+        timeout(time_limit, exchange).await.unwrap_or_else(|_| {
+            Err(ClientError::Timeout { operation, node: self.node().clone(), time_limit })
+        })
     }
 
     /// Sends a request and waits for the response headers.
@@ -214,9 +214,9 @@ impl Client {
         request: Request<Body>,
         time_limit: Duration,
     ) -> Result<Response<Incoming>, ClientError> {
-        timeout(time_limit, self.exchange(operation, sender, request))
-            .await
-            .unwrap_or_else(|_| Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())))
+        timeout(time_limit, self.exchange(operation, sender, request)).await.unwrap_or_else(|_| {
+            Err(ClientError::Timeout { operation, node: self.node().clone(), time_limit })
+        })
     }
 
     async fn exchange(

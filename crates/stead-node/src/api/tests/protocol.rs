@@ -1,8 +1,11 @@
 //! Tests compatibility between agents and clients with different protocol versions.
 
 use super::{ca, client, name, node};
-use std::sync::{Arc, Mutex};
-use stead_agent::{ClientError, pki::OffsetDateTime, tls};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use stead_agent::{ClientError, Timeouts, pki::OffsetDateTime, tls};
 use stead_core::Failure;
 use stead_spec::agent::{EventKind, JoinTokenRequest, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest};
 use tokio::{
@@ -42,6 +45,14 @@ async fn scripted_agent(responses: Vec<Vec<u8>>) -> (stead_agent::Client, Receiv
         }
     });
     (client(&ca.issue_client("test", now).unwrap(), address), received)
+}
+
+#[tokio::test]
+async fn an_agent_that_accepts_a_request_is_not_called_unreachable() {
+    let (client, _) = scripted_agent(vec![Vec::new()]).await;
+    let client = client.with_timeouts(Timeouts { request: Duration::from_secs(1), ..Timeouts::default() });
+    let error = client.status().await.unwrap_err();
+    assert_eq!(error.to_string(), "cannot read status on n1: the request timed out after 1 s");
 }
 
 fn http(status: &str, headers: &str, body: &str) -> Vec<u8> {
