@@ -4,8 +4,9 @@
 
 use super::{ClusterOptions, ClusterSpec, MAX_NODES, Nodes, RouteRule};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use stead_core::{
-    KeyError,
+    KeyError, NodeName,
     text::{MAX_ENTRIES, check_count},
 };
 
@@ -18,9 +19,8 @@ const MAX_BOND_LINKS: usize = 64;
 /// The maximum total number of interfaces in a cluster. The same limit applies to the total number of next hops in
 /// `routes`. It allows 20 per node in a cluster of [`MAX_NODES`] nodes.
 const MAX_TOTAL: usize = 20_000;
-/// Maximum total size, in bytes, of the `machine` and `overlays` settings that nodes inherit. The settings are counted
-/// once for each node.
-const MAX_INHERITED_BYTES: usize = 16 << 20;
+/// Maximum total size, in bytes, of the settings that nodes share. They are counted once for each node that gets a copy.
+const MAX_SHARED_BYTES: usize = 64 << 20;
 /// Maximum number of next hops to compare when computing routes. A ring of [`MAX_NODES`] routers needs 4 million.
 const MAX_ROUTE_CANDIDATES: usize = 8_000_000;
 
@@ -79,14 +79,12 @@ pub(super) fn check_lists(spec: &ClusterSpec) -> Result<(), KeyError> {
 /// Checks the totals that grow with the number of nodes. Links must already have been converted to networks.
 pub(super) fn check_totals(spec: &ClusterSpec) -> Result<(), KeyError> {
     let nodes = spec.names_and_roles();
-    let role_bytes = spec
-        .roles
-        .values()
-        .map(|role| bytes(&(&role.machine, &role.overlays, &role.services, &role.sysctl)))
-        .max();
-    let inherited = bytes(&(&spec.machine, &spec.overlays)) + role_bytes.unwrap_or(0);
-    let what = "bytes of `machine` and `overlays` for all nodes";
-    check_count("nodes", what, inherited * nodes.len(), MAX_INHERITED_BYTES)?;
+    check_count(
+        "nodes",
+        "bytes of shared settings for all nodes",
+        shared_bytes(spec, &nodes),
+        MAX_SHARED_BYTES,
+    )?;
 
     let hops = |routes: &[RouteRule]| routes.iter().map(|route| route.via.len().max(1)).sum::<usize>();
     let mut next_hops = 0;
@@ -112,6 +110,25 @@ pub(super) fn check_totals(spec: &ClusterSpec) -> Result<(), KeyError> {
     check_count("networks", "possible routes", neighbours * destinations, MAX_ROUTE_CANDIDATES)
 }
 
+/// `nodes` has the name and the role of each node.
+fn shared_bytes(spec: &ClusterSpec, nodes: &[(NodeName, NodeName)]) -> usize {
+    let mut counts: BTreeMap<&NodeName, usize> = BTreeMap::new();
+    for (name, role) in nodes {
+        *counts.entry(role).or_default() += 1;
+        counts.entry(name).or_insert(1);
+    }
+    let count = |name: &NodeName| counts.get(name).copied().unwrap_or(0);
+    let kubernetes =
+        spec.kubernetes.as_ref().map(|k| (&k.components, &k.feature_gates, &k.labels, &k.registries));
+    let of_cluster = (&spec.machine, &spec.overlays, &spec.services, &spec.sysctl, &spec.watch, &spec.engine);
+    let of_roles = spec.roles.iter().map(|(name, role)| bytes(role) * count(name));
+    let of_mounts = spec.mounts.iter().map(|mount| {
+        let copies = mount.nodes.as_ref().map_or(nodes.len(), |names| names.iter().map(count).sum());
+        bytes(&(&mount.source, &mount.target)) * copies
+    });
+    bytes(&(of_cluster, kubernetes)) * nodes.len() + of_roles.chain(of_mounts).sum::<usize>()
+}
+
 fn bytes(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }
@@ -133,12 +150,28 @@ mod tests {
     }
 
     #[test]
+    fn shared_settings_count_once_for_each_node() {
+        for setting in [
+            "machine: {kernel_arguments: [LONG]}",
+            "services: [{name: a, command: [/a, LONG]}]",
+            "roles: {node: {services: [{name: a, command: [/a, LONG]}]}}",
+            "sysctl: {a.b: LONG}",
+            "watch: {calls: [LONG]}",
+            "mounts: [{source: LONG, target: /a}]",
+            "mounts: [{source: LONG, target: /a, nodes: [node]}]",
+            "engine: {kind: incus, preseed: {config: {user.a: LONG}}}",
+            "kubernetes: {feature_gates: {? LONG : true}}",
+        ] {
+            let error = error(&format!("nodes: 1000\n{}", setting.replace("LONG", &"x".repeat(70_000))));
+            assert!(error.contains("for all nodes exceed"), "{setting}: {error}");
+        }
+    }
+
+    #[test]
     fn oversized_clusters_are_rejected_with_their_limit() {
-        let argument = "x".repeat(20_000);
         for (rest, expected) in [
             (format!("nodes: 2\n{}", networks(1025, "")), "1025 networks and links exceed the limit of 1024"),
             (format!("nodes: 1000\n{}", networks(21, "")), "interfaces exceed the limit of 20000"),
-            (format!("nodes: 1000\nmachine: {{kernel_arguments: [{argument}]}}"), "for all nodes exceed"),
             (
                 format!("nodes: {{node: 1, router: 900}}\n{}", networks(5, ", nodes: [router]")),
                 "possible routes exceed",

@@ -5,7 +5,7 @@ use super::{
     typed::{Action, LinkEffect, LinkName, NodeEffect, ProcessEffect, Rule, Target},
 };
 use crate::{ClusterSpec, ResolvedNode, topology::Topology};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use stead_core::{EngineKind, KeyError, names::NodeName, text::check_count};
 use stead_spec::{
     Backend, BackendChoice,
@@ -20,6 +20,8 @@ const MAX_FAULTS: usize = 4096;
 pub struct Targets<'a> {
     topology: &'a Topology,
     nodes: Vec<ResolvedNode>,
+    /// Each node's index in `nodes`.
+    indexes: BTreeMap<NodeName, usize>,
     is_remote: bool,
     watch: Watch,
     /// `None` until the image is known, if the cluster file names no engine.
@@ -37,9 +39,11 @@ type Matcher = Box<dyn Fn(&Fault) -> bool + Send>;
 
 impl<'a> Targets<'a> {
     pub fn new(spec: &ClusterSpec, topology: &'a Topology) -> Self {
+        let nodes = spec.resolve();
         Self {
             topology,
-            nodes: spec.resolve(),
+            indexes: nodes.iter().map(|node| node.name.clone()).zip(0..).collect(),
+            nodes,
             is_remote: spec.machine.remote.is_some(),
             watch: spec.watch.clone(),
             engine: spec.engine_kind(),
@@ -262,7 +266,7 @@ impl<'a> Targets<'a> {
         if let Fault::Triggered { reaction: Reaction::Inject(fault), .. } = fault {
             return self.obstacle(fault);
         }
-        let node = self.nodes.iter().find(|node| Some(&node.name) == fault.node())?;
+        let node = &self.nodes[*self.indexes.get(fault.node()?)?];
         let BackendChoice::Fixed(backend) = node.backend else { return None };
         Some(match fault {
             Fault::Link { .. } | Fault::Filter { .. } if self.is_remote => {

@@ -3,11 +3,14 @@
 //! The cluster file's own validation decides what is kept. A value that a later setting replaces is reported.
 
 use crate::ClusterSpec;
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use stead_core::text;
+use stead_core::{SpecError, text};
 
 /// Each setting that is refused costs several validations of the whole file.
 pub(super) const MAX_SETTINGS: usize = 1024;
+/// The total size of all patches, in bytes, after their aliases are expanded.
+const MAX_PATCH_BYTES: usize = text::MAX_TEXT_BYTES;
 /// The total size of the files that one conversion validates, in bytes. This bounds its time.
 const MAX_VALIDATED_BYTES: usize = 16 << 20;
 /// The maximum length of a key or a reason in a message, in bytes.
@@ -33,6 +36,7 @@ struct Setting {
 #[derive(Default)]
 pub(super) struct Draft {
     settings: Vec<Setting>,
+    patch_bytes: usize,
     validated_bytes: usize,
     pub skipped: Vec<String>,
     pub changed: Vec<String>,
@@ -55,10 +59,29 @@ impl Draft {
         }
     }
 
-    /// Returns whether there are more than [`MAX_SETTINGS`] settings. The caller must then reject the file, because
-    /// further settings are not collected.
+    /// Parses one document of a patch, and counts it towards [`MAX_PATCH_BYTES`].
+    pub fn parse_patch<T: Serialize + DeserializeOwned>(&mut self, yaml: &str) -> Result<T, SpecError> {
+        let parsed = text::from_yaml("", yaml);
+        let expanded = match &parsed {
+            Ok(value) => serde_json::to_vec(value).map_or(0, |json| json.len()),
+            Err(error) if error.exceeds_limit() => MAX_PATCH_BYTES + 1,
+            Err(_) => 0,
+        };
+        self.patch_bytes += expanded.max(yaml.len());
+        parsed
+    }
+
+    /// Describes the limit that the file exceeds. The caller must then reject it, because further settings are not collected.
+    pub fn exceeded_limit(&self) -> Option<String> {
+        if self.patch_bytes > MAX_PATCH_BYTES {
+            return Some(format!("the patches exceed the limit of {} MiB", MAX_PATCH_BYTES >> 20));
+        }
+        let is_full = self.settings.len() + self.skipped.len() > MAX_SETTINGS;
+        is_full.then(|| format!("the settings exceed the limit of {MAX_SETTINGS}"))
+    }
+
     pub fn is_full(&self) -> bool {
-        self.settings.len() + self.skipped.len() > MAX_SETTINGS
+        self.exceeded_limit().is_some()
     }
 
     /// Reports a key that is left out.

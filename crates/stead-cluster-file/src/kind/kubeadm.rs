@@ -4,10 +4,9 @@ use super::{
     draft::{Combine, Draft, child, shown},
     format::JsonPatch,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
-use stead_core::text;
 
 const NO_EQUIVALENT: &str = "Stead has no such setting";
 /// The maximum size of a label or a list of taints as JSON, in bytes. Each node gets a copy.
@@ -55,7 +54,7 @@ pub(super) fn merge_patch(draft: &mut Draft, origin: &str, scope: Scope<'_>, pat
         if document.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
             continue;
         }
-        match text::from_yaml::<Value>("", &document) {
+        match draft.parse_patch(&document) {
             Ok(document) => convert(draft, origin, scope, document, Combine::Replace),
             Err(error) => draft.skip(origin, &format!("not valid YAML: {}", error.message)),
         }
@@ -64,7 +63,7 @@ pub(super) fn merge_patch(draft: &mut Draft, origin: &str, scope: Scope<'_>, pat
 
 /// Converts each operation that sets a value as a merge patch with only that value.
 pub(super) fn json_patch(draft: &mut Draft, origin: &str, scope: Scope<'_>, patch: &JsonPatch) {
-    #[derive(Deserialize)]
+    #[derive(Serialize, Deserialize)]
     struct Operation {
         op: String,
         path: String,
@@ -73,7 +72,10 @@ pub(super) fn json_patch(draft: &mut Draft, origin: &str, scope: Scope<'_>, patc
     }
     /// kubeadm's documents are much flatter than this.
     const MAX_DEPTH: usize = 16;
-    let operations: Vec<Operation> = match text::from_yaml("", &patch.patch) {
+    if draft.is_full() {
+        return;
+    }
+    let operations: Vec<Operation> = match draft.parse_patch(&patch.patch) {
         Ok(operations) => operations,
         Err(error) => return draft.skip(origin, &format!("not a valid JSON patch: {}", error.message)),
     };

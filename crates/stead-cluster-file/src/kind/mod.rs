@@ -10,7 +10,7 @@ mod kubeadm;
 mod tests;
 
 use crate::{ClusterSpec, template::Template};
-use draft::{Draft, MAX_SETTINGS};
+use draft::Draft;
 use format::{Cluster, IpFamily, JsonPatch, Networking, Node, Role};
 use kubeadm::Scope;
 use serde_json::{Value, json};
@@ -96,8 +96,8 @@ pub fn convert(
         );
     }
     mounts(&mut draft, &nodes);
-    if draft.is_full() {
-        return Err(at(KeyError::new("nodes", format!("the settings exceed the limit of {MAX_SETTINGS}"))));
+    if let Some(reason) = draft.exceeded_limit() {
+        return Err(at(KeyError::new("nodes", reason)));
     }
     draft.apply(&mut output);
 

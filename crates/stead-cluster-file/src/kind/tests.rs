@@ -1,4 +1,4 @@
-use super::*;
+use super::{draft::MAX_SETTINGS, *};
 use proptest::{prelude::*, sample::subsequence, test_runner::RngSeed};
 
 const HEAD: &str = "kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\n";
@@ -163,12 +163,14 @@ fn a_mount_after_many_repeated_ones_is_kept() {
 #[test]
 fn bad_input_names_its_line() {
     let many_labels: Vec<String> = (0..=MAX_SETTINGS).map(|n| format!("l{n}: a")).collect();
+    let aliases = format!("{{a: &a {}, b: [{}]}}", "x".repeat(10_000), "*a, ".repeat(100));
     for (body, expected) in [
         ("node: []", "kind.yaml:3:1: unknown key"),
         ("name: My_Cluster", "choose another name with --name"),
         ("nodes: [{role: worker}]", "kind.yaml:3: nodes: at least one"),
         (&format!("nodes: [{}]", ["{}"; MAX_NODES + 1].join(",")), "limit of 100"),
         (&format!("nodes: [{{labels: {{{}}}}}]", many_labels.join(",")), "limit of 1024"),
+        (&format!("kubeadmConfigPatches: [&p '{aliases}'{}]", ", *p".repeat(5)), "limit of 4 MiB"),
     ] {
         let error = converted(body).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

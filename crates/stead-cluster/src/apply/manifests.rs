@@ -82,6 +82,7 @@ fn check(text: &str) -> Result<(), ManifestProblem> {
         // The size limit already bounds these counts. It does not bound the nesting depth, which could overflow the
         // stack.
         budget: serde_saphyr::budget! {
+            enforce_alias_anchor_ratio: false,
             max_depth: MAX_DEPTH,
             max_documents: MAX_BYTES,
             max_events: 2 * MAX_BYTES,
@@ -114,6 +115,7 @@ mod tests {
             "---\n# nothing\n---\n",
             &format!("---\n{good}---\n{good}...\n"),
             "{\"apiVersion\": \"v1\", \"kind\": \"List\"}",
+            &format!("{good}data: [&a a{}]", ", *a".repeat(200)),
         ] {
             check(text).unwrap();
         }

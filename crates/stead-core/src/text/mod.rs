@@ -86,6 +86,13 @@ impl SpecError {
         Self::at(file, json_line_of(json, key), key, message)
     }
 
+    /// Returns whether the YAML parser has stopped at one of its limits.
+    pub fn exceeds_limit(&self) -> bool {
+        [parser_errors::TOO_LARGE, parser_errors::TOO_MANY_ALIASES]
+            .iter()
+            .any(|it| self.message.starts_with(it))
+    }
+
     fn at(file: &str, line: Option<u64>, key: &str, message: impl Into<String>) -> Self {
         Self {
             file: file.to_owned(),

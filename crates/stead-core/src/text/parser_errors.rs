@@ -5,6 +5,9 @@
 
 use std::fmt;
 
+pub(super) const TOO_LARGE: &str = "the document is too large or too deeply nested";
+pub(super) const TOO_MANY_ALIASES: &str = "too many aliases";
+
 /// The maximum length of a word for which a correction is suggested, because edit distance takes quadratic time.
 const MAX_SUGGESTION_BYTES: usize = 64;
 
@@ -92,9 +95,9 @@ pub(super) fn rewrite(message: &str) -> String {
         ("YAML merge keys are not allowed", "merge keys (<<) are not supported"),
         ("recursive references require", "an alias must not contain itself"),
         ("non-finite float", "expected a finite number"),
-        ("budget breached", "the document is too large or too deeply nested"),
-        ("alias replay", "too many aliases"),
-        ("alias expansion limit", "too many aliases"),
+        ("budget breached", TOO_LARGE),
+        ("alias replay", TOO_MANY_ALIASES),
+        ("alias expansion limit", TOO_MANY_ALIASES),
     ];
     if let Some((_, text)) = known.iter().find(|(prefix, _)| message.starts_with(prefix)) {
         return (*text).to_owned();

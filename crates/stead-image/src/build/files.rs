@@ -34,13 +34,24 @@ const NODE_DIRECTORIES: [(&str, u32); 9] = [
 
 /// Size limit for a file's `source`. Larger content belongs in an overlay.
 const MAX_SOURCE_BYTES: u64 = 1 << 30;
+/// Size limit for all sources together, which a build holds in memory.
+const MAX_TOTAL_BYTES: u64 = 4 << 30;
 
 /// Returns the files that have a `source`, with its path, in recipe order. Missing optional files are skipped; any other
 /// missing file is an error.
 pub fn sources<'a>(recipe: &'a Recipe, dir: &Path) -> Result<Vec<(&'a File, PathBuf)>> {
     let mut out = Vec::new();
+    let mut bytes = 0;
     for file in &recipe.files {
-        out.extend(source_of(file, dir)?.map(|source| (file, source)));
+        let Some(source) = source_of(file, dir)? else { continue };
+        bytes += fs::metadata(&source).at("stat", &source)?.len();
+        if bytes > MAX_TOTAL_BYTES {
+            let limit_gib = MAX_TOTAL_BYTES >> 30;
+            let reason =
+                format!("the sources in `files` exceed the limit of {limit_gib} GiB; use an overlay instead");
+            return Err(ImageError::input(source.display().to_string(), reason));
+        }
+        out.push((file, source));
     }
     Ok(out)
 }
@@ -144,6 +155,19 @@ pub fn tree(recipe: &Recipe, dir: &Path) -> Result<Source> {
 mod tests {
     use super::*;
     use stead_core::Failure;
+
+    #[test]
+    fn a_source_counts_towards_the_limit_each_time_it_is_used() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::File::create(dir.path().join("s")).unwrap().set_len(MAX_SOURCE_BYTES).unwrap();
+        let count = |uses: usize| {
+            let files: String = (0..uses).map(|n| format!("- {{path: /f{n}, source: s}}\n")).collect();
+            let recipe = Recipe::from_yaml("x.yaml", &format!("name: x\nbase: {{tar: b}}\nfiles:\n{files}"));
+            sources(&recipe.unwrap(), dir.path()).map(|found| found.len())
+        };
+        assert_eq!(count(4).unwrap(), 4);
+        assert!(count(5).unwrap_err().to_string().contains("limit of 4 GiB"));
+    }
 
     #[test]
     fn recipe_files_become_entries() {

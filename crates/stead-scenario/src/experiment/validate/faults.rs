@@ -6,11 +6,15 @@ use crate::{
     experiment::{Candidates, Located, Step, end_us, occurrences},
     file::{Kind, Random, Target},
 };
+use serde::Serialize;
 use stead_cluster_file::{
     FaultRule, Targets,
     fault_rule::{Action, LinkEffect, NodeEffect, Rule},
 };
 use stead_core::{KeyError, NodeName};
+
+/// The size of the faults of a run, in which each repetition is a copy.
+const MAX_REPEATED_BYTES: u64 = 128 << 20;
 
 impl Experiment {
     /// Fails if the cluster cannot have this fault. The error has the key within the rule.
@@ -89,6 +93,7 @@ impl Experiment {
 pub(super) fn check_faults(experiment: &Experiment, located: &Located) -> Checked {
     let duration = experiment.scenario.duration();
     let mut count = 0;
+    let mut bytes = 0;
     for (index, rule) in experiment.scenario.faults.iter().enumerate() {
         let key = format!("faults[{index}]");
         experiment.check_rule(rule, located).map_err(|error| KeyError {
@@ -104,14 +109,29 @@ pub(super) fn check_faults(experiment: &Experiment, located: &Located) -> Checke
             &key,
             format!("the fault does not end within the `duration` of {duration}"),
         )?;
-        count += rule.every.map_or(1, |every| duration.0 / every.0 + 1);
+        let repetitions = rule.every.map_or(1, |every| duration.0 / every.0 + 1);
+        count += repetitions;
         require(
             count <= MAX_ENTRIES as u64,
-            key,
+            &key,
             format!("a run has at most {MAX_ENTRIES} scripted faults"),
         )?;
+        bytes += repetitions * size_of_json(rule);
+        check_repeated_bytes(&key, bytes)?;
     }
     check_image_changes(experiment)
+}
+
+fn size_of_json(value: &impl Serialize) -> u64 {
+    serde_json::to_vec(value).map_or(0, |json| json.len() as u64)
+}
+
+fn check_repeated_bytes(key: &str, bytes: u64) -> Checked {
+    let limit_mib = MAX_REPEATED_BYTES >> 20;
+    let reason = format!(
+        "with their repetitions, the faults exceed the limit of {limit_mib} MiB; put long commands in files"
+    );
+    require(bytes <= MAX_REPEATED_BYTES, key, reason)
 }
 
 /// A change of the image ends the other faults of the cluster's nodes, and waits for those nodes.
@@ -153,6 +173,7 @@ pub(super) fn check_random(experiment: &Experiment, random: &Random, located: &L
         format!("{longest} is more than two thirds of the `duration` of {duration}"),
     )?;
     experiment.check_names("random.nodes", &random.nodes, located)?;
+    let interval_us = if random.is_harsh() { Random::MIN_LONGEST.0 } else { longest.0 / 2 };
     for (index, command) in random.commands.iter().enumerate() {
         let key = format!("random.commands[{index}]");
         check_script(&format!("{key}.run"), &command.run)?;
@@ -160,6 +181,7 @@ pub(super) fn check_random(experiment: &Experiment, random: &Random, located: &L
             check_script(&format!("{key}.undo"), undo)?;
         }
         experiment.check_names(&format!("{key}.node"), command.node.as_slice(), located)?;
+        check_repeated_bytes(&key, duration.0 / interval_us * size_of_json(command))?;
     }
 
     let Candidates { nodes, targets } = experiment.candidates();

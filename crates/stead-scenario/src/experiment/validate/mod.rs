@@ -8,6 +8,7 @@ use crate::{
     file::{Checks, Command, Target, Workload},
 };
 use faults::{check_faults, check_random};
+use regex::RegexSetBuilder;
 use stead_cluster_file::FaultRule;
 use stead_core::KeyError;
 use stead_operations::lab::Destination;
@@ -20,6 +21,10 @@ use stead_spec::{
 /// The most entries of each list, and the most faults of one run.
 const MAX_ENTRIES: usize = 1024;
 const MAX_SELECTOR_BYTES: usize = 1024;
+/// Linux passes no longer argument to `sh -c`.
+const MAX_SCRIPT_BYTES: usize = (128 << 10) - 1;
+/// The size of all patterns of `fail_on_log` after they are compiled.
+const MAX_PATTERN_BYTES: usize = 64 << 20;
 const MAX_TIME: Time = Time(24 * 3_600_000_000);
 
 type Checked = Result<(), KeyError>;
@@ -68,6 +73,12 @@ pub(super) fn validate(experiment: &Experiment) -> Checked {
 fn check_checks(key: &str, checks: &Checks, has_program: bool) -> Checked {
     check_time(&format!("{key}.longest_outage"), checks.longest_outage)?;
     check_time(&format!("{key}.recovers_within"), checks.recovers_within)?;
+    let all = RegexSetBuilder::new(&checks.fail_on_log).size_limit(MAX_PATTERN_BYTES).build();
+    require(
+        !matches!(all, Err(regex::Error::CompiledTooBig(_))),
+        format!("{key}.fail_on_log"),
+        format!("the compiled patterns exceed the limit of {} MiB", MAX_PATTERN_BYTES >> 20),
+    )?;
     for (index, pattern) in checks.log_patterns().enumerate() {
         let key = format!("{key}.fail_on_log[{index}]");
         let pattern = pattern.map_err(|error| KeyError { key: key.clone(), reason: regex_reason(&error) })?;
@@ -105,6 +116,11 @@ fn check_time(key: &str, time: Option<Time>) -> Checked {
 
 fn check_script(key: &str, script: &str) -> Checked {
     require(!script.trim().is_empty(), key, "the command is empty")?;
+    require(
+        script.len() <= MAX_SCRIPT_BYTES,
+        key,
+        "the command exceeds the limit of 128 KiB; put it in a file",
+    )?;
     require(!script.contains('\0'), key, "the command contains a NUL character")
 }
 
@@ -399,6 +415,26 @@ mod tests {
         ] {
             let error = try_experiment(text).expect_err(text);
             assert!(error.key == key && error.reason.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn sizes_are_limited_after_repetition_and_compilation() {
+        let long = "x".repeat(100_000);
+        for (text, key) in [
+            (format!("faults: [{{run: {long}{long}}}]"), "faults[0].run"),
+            (
+                format!("duration: 1000s\nfaults: [{{run: {long}, undo: {long}, every: 1s, for: 1ms}}]"),
+                "faults[0]",
+            ),
+            (
+                format!("duration: 24h\nrandom: {{kinds: [command], commands: [{{run: {long}}}]}}"),
+                "random.commands[0]",
+            ),
+            (format!("checks: {{fail_on_log: [{}]}}", "'a{100000}', ".repeat(30)), "checks.fail_on_log"),
+        ] {
+            let error = try_experiment(&text).expect_err(key);
+            assert!(error.key == key && error.reason.contains("the limit of"), "{key}: {error}");
         }
     }
 
