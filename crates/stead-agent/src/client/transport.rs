@@ -201,9 +201,11 @@ impl Client {
             let _ = sender.ready().await;
             serde_json::from_slice(&bytes).map_err(|error| self.protocol(operation, error))
         };
-        timeout(time_limit, exchange).await.unwrap_or_else(|_| {
-            Err(ClientError::Timeout { operation, node: self.node().clone(), time_limit })
-        })
+        timeout(time_limit, exchange).await.unwrap_or_else(|_| Err(self.timed_out(operation, time_limit)))
+    }
+
+    pub(super) fn timed_out(&self, operation: &'static str, time_limit: Duration) -> ClientError {
+        ClientError::Timeout { operation, node: self.node().clone(), time_limit }
     }
 
     /// Sends a request and waits for the response headers.
@@ -214,9 +216,9 @@ impl Client {
         request: Request<Body>,
         time_limit: Duration,
     ) -> Result<Response<Incoming>, ClientError> {
-        timeout(time_limit, self.exchange(operation, sender, request)).await.unwrap_or_else(|_| {
-            Err(ClientError::Timeout { operation, node: self.node().clone(), time_limit })
-        })
+        timeout(time_limit, self.exchange(operation, sender, request))
+            .await
+            .unwrap_or_else(|_| Err(self.timed_out(operation, time_limit)))
     }
 
     async fn exchange(

@@ -66,9 +66,11 @@ impl Client {
                 Err(error) => Err(self.transport_error(OPERATION, error)),
             }
         });
-        let timed_out = |_| self.unreachable(OPERATION, io::ErrorKind::TimedOut.into());
+        let timed_out = |time_limit| self.timed_out(OPERATION, time_limit);
         let feed = async {
-            timeout(self.timeouts.request, accepted.notified()).await.map_err(timed_out)?;
+            timeout(self.timeouts.request, accepted.notified())
+                .await
+                .map_err(|_| timed_out(self.timeouts.request))?;
             while let Some(chunk) = chunks.next().await {
                 match chunk {
                     Ok(data) => {
@@ -95,6 +97,6 @@ impl Client {
             fed = feed => fed?,
         }
         drop(frames);
-        timeout(self.timeouts.unpack, response).await.map_err(timed_out)?.map(drop)
+        timeout(self.timeouts.unpack, response).await.map_err(|_| timed_out(self.timeouts.unpack))?.map(drop)
     }
 }
