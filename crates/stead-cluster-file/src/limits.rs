@@ -3,11 +3,10 @@
 //! The limits are checked before anything else, which bounds the time and memory that the other checks use.
 
 use super::{ClusterOptions, ClusterSpec, MAX_NODES, Nodes, RouteRule};
-use serde::Serialize;
 use std::collections::BTreeMap;
 use stead_core::{
     KeyError, NodeName,
-    text::{MAX_ENTRIES, check_count},
+    text::{MAX_ENTRIES, check_count, json_bytes},
 };
 
 /// Maximum number of entries in `publish` and in `faults`, and of names in all partitions or all mounts.
@@ -121,16 +120,12 @@ fn shared_bytes(spec: &ClusterSpec, nodes: &[(NodeName, NodeName)]) -> usize {
     let kubernetes =
         spec.kubernetes.as_ref().map(|k| (&k.components, &k.feature_gates, &k.labels, &k.registries));
     let of_cluster = (&spec.machine, &spec.overlays, &spec.services, &spec.sysctl, &spec.watch, &spec.engine);
-    let of_roles = spec.roles.iter().map(|(name, role)| bytes(role) * count(name));
+    let of_roles = spec.roles.iter().map(|(name, role)| json_bytes(role) * count(name));
     let of_mounts = spec.mounts.iter().map(|mount| {
         let copies = mount.nodes.as_ref().map_or(nodes.len(), |names| names.iter().map(count).sum());
-        bytes(&(&mount.source, &mount.target)) * copies
+        json_bytes(&(&mount.source, &mount.target)) * copies
     });
-    bytes(&(of_cluster, kubernetes)) * nodes.len() + of_roles.chain(of_mounts).sum::<usize>()
-}
-
-fn bytes(value: &impl Serialize) -> usize {
-    serde_json::to_vec(value).map_or(0, |json| json.len())
+    json_bytes(&(of_cluster, kubernetes)) * nodes.len() + of_roles.chain(of_mounts).sum::<usize>()
 }
 
 #[cfg(test)]

@@ -434,6 +434,7 @@ mod tests {
         for line in [
             "DB_PASSWORD=hunter2 next",
             "password: hunter2",
+            "secretoken=hunter2",
             r#"{"client_secret": "a hunter2 b"}"#,
             r#"msg="{\"token\":\"hunter2\"}""#,
             "kubeadm join --certificate-key hunter2",

@@ -63,7 +63,7 @@ impl Draft {
     pub fn parse_patch<T: Serialize + DeserializeOwned>(&mut self, yaml: &str) -> Result<T, SpecError> {
         let parsed = text::from_yaml("", yaml);
         let expanded = match &parsed {
-            Ok(value) => serde_json::to_vec(value).map_or(0, |json| json.len()),
+            Ok(value) => text::json_bytes(value),
             Err(error) if error.exceeds_limit() => MAX_PATCH_BYTES + 1,
             Err(_) => 0,
         };

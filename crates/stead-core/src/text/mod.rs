@@ -36,6 +36,11 @@ pub fn check_count(key: &str, what: &str, count: usize, limit: usize) -> Result<
     }
 }
 
+/// Returns the size of a value as JSON, which is how limits measure it after expansion.
+pub fn json_bytes(value: &impl Serialize) -> usize {
+    serde_json::to_vec(value).map_or(0, |json| json.len())
+}
+
 /// Returns whether `name` is safe to use as a single field in /etc/hosts and resolv.conf.
 pub fn is_host_name(name: &str) -> bool {
     (1..=254).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))

@@ -6,11 +6,11 @@ use crate::{
     experiment::{Candidates, Located, Step, end_us, occurrences},
     file::{Kind, Random, Target},
 };
-use serde::Serialize;
 use stead_cluster_file::{
     FaultRule, Targets,
     fault_rule::{Action, LinkEffect, NodeEffect, Rule},
 };
+use stead_core::text::json_bytes;
 use stead_core::{KeyError, NodeName};
 
 /// The size of the faults of a run, in which each repetition is a copy.
@@ -116,14 +116,10 @@ pub(super) fn check_faults(experiment: &Experiment, located: &Located) -> Checke
             &key,
             format!("a run has at most {MAX_ENTRIES} scripted faults"),
         )?;
-        bytes += repetitions * size_of_json(rule);
+        bytes += repetitions * json_bytes(rule) as u64;
         check_repeated_bytes(&key, bytes)?;
     }
     check_image_changes(experiment)
-}
-
-fn size_of_json(value: &impl Serialize) -> u64 {
-    serde_json::to_vec(value).map_or(0, |json| json.len() as u64)
 }
 
 fn check_repeated_bytes(key: &str, bytes: u64) -> Checked {
@@ -181,7 +177,7 @@ pub(super) fn check_random(experiment: &Experiment, random: &Random, located: &L
             check_script(&format!("{key}.undo"), undo)?;
         }
         experiment.check_names(&format!("{key}.node"), command.node.as_slice(), located)?;
-        check_repeated_bytes(&key, duration.0 / interval_us * size_of_json(command))?;
+        check_repeated_bytes(&key, duration.0 / interval_us * json_bytes(command) as u64)?;
     }
 
     let Candidates { nodes, targets } = experiment.candidates();
