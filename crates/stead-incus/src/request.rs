@@ -17,8 +17,8 @@ use std::{fmt, path::PathBuf, time::Duration};
 /// requests on every member stall for 35 s and then succeed. If the client gives up before then, its request may still
 /// take effect. Without quorum, requests never complete; see [`crate::quorum`].
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(75);
-/// Timeout for requests and operations that transfer data. A few hundred gigabytes take an hour on a gigabit link.
-pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Timeout for requests and operations that transfer data. A gigabit link carries about 10 TB in this time.
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Default response size limit. It is large enough for a list of 20,000 instances with their state, at 10 KiB per
 /// instance.

@@ -19,7 +19,6 @@ use stead_core::{
 };
 use stead_incus::{
     Client, Error,
-    request::TRANSFER_TIMEOUT,
     requests::{self, disks::Disk, instances::StateAction},
     types::{Config, Devices, Instance},
 };
@@ -195,7 +194,7 @@ async fn import(
     if receiver != *member {
         copies::delete_disks(context.volumes(), &[own[0].at(name, &receiver)], &Evidence::Unused).await?;
     }
-    let mut operations = Vec::new();
+    let mut unpacking = Vec::new();
     let uploads = async {
         for (index, disk) in disks.iter().enumerate() {
             let size = archive::begin(&mut download.output, &archive::export_name(index)).await?;
@@ -209,7 +208,7 @@ async fn import(
                 client.import_disk(disk, size, chunks)
             );
             read?;
-            operations.push(sent?);
+            unpacking.push(sent?);
             hold::at("import-partly-sent").await;
         }
         download.output.read_exact(&mut [0; archive::END.len()]).await?;
@@ -217,14 +216,13 @@ async fn import(
     };
     let uploaded = context.until_stopped(uploads).await;
     // A disk that is still being unpacked could not be deleted.
-    let unpacked =
-        join_all(operations.iter().map(|operation| client.wait(operation, TRANSFER_TIMEOUT))).await;
+    let unpacked = join_all(unpacking).await;
     match uploaded {
         Ok(()) => download.restic.finish().await?,
         Err(error @ BackupError::Archive(_)) => return Err(explain(download, error).await),
         Err(error) => return Err(error),
     }
-    unpacked.into_iter().try_for_each(|done| done.map(drop))?;
+    unpacked.into_iter().collect::<Result<(), _>>()?;
     hold::at("import-unpacked").await;
     for (disk, volume) in
         disks[1..].iter().zip(volumes).filter_map(|(disk, volume)| Some((disk.as_ref()?, volume)))

@@ -54,7 +54,14 @@ impl Client {
                 .map(str::to_owned)
                 .collect());
         }
-        let all: Vec<Snapshot> = self.list(&disk.snapshots()).await?;
+        // The URLs are much quicker to list, because the engine measures each snapshot for its record.
+        let urls: Vec<String> = self.list(&disk.snapshots()).await?;
+        if let Some(names) =
+            urls.iter().map(|url| plain_name(url, &disk.project).map(str::to_owned)).collect()
+        {
+            return Ok(names);
+        }
+        let all: Vec<Snapshot> = self.list(&disk.snapshots().query("recursion", "1")).await?;
         Ok(all.iter().filter_map(|snapshot| snapshot.name.rsplit('/').next()).map(str::to_owned).collect())
     }
 
@@ -90,18 +97,47 @@ impl Client {
         self.transport().stream(&request).await?.map_err(|response| response_error(&request, &response))
     }
 
-    /// Uploads an export of `length` bytes. Returns the operation that unpacks it.
+    /// Uploads an export of `length` bytes. The returned future ends when the engine has unpacked it.
+    ///
+    /// A task waits for that at once, because the engine forgets an operation five seconds after its end.
     pub async fn import_disk(
         &self,
         disk: &Disk,
         length: u64,
         chunks: mpsc::Receiver<Bytes>,
-    ) -> Result<Operation, Error> {
+    ) -> Result<impl Future<Output = Result<(), Error>> + use<>, Error> {
         let request = disk.import(self.dialect());
         let response = self.transport().upload(&request, length, chunks).await?;
-        match parse_envelope(&request, &response)? {
-            Envelope::Async { operation, .. } => Ok(Operation::new(request.to_string(), operation)),
-            _ => Err(Error::Envelope { request: request.to_string(), source: EnvelopeError::NoOperation }),
+        let Envelope::Async { operation, .. } = parse_envelope(&request, &response)? else {
+            return Err(Error::Envelope { request: request.to_string(), source: EnvelopeError::NoOperation });
+        };
+        let operation = Operation::new(request.to_string(), operation);
+        let client = self.clone();
+        let unpacked = tokio::spawn(async move { client.wait(&operation, TRANSFER_TIMEOUT).await.map(drop) });
+        Ok(async { unpacked.await.expect("the wait is never cancelled, and does not panic") })
+    }
+}
+
+/// Returns the name in the URL of a snapshot, unless it needs escaping. Only some of the engines' routes escape it.
+fn plain_name<'a>(url: &'a str, project: &str) -> Option<&'a str> {
+    let path = url.strip_suffix(&format!("?project={project}")).unwrap_or(url);
+    path.rsplit('/').next().filter(|_| !path.contains(['%', '?']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_taken_from_a_url_only_if_it_is_unambiguous() {
+        for (rest, name) in [
+            ("snap0", Some("snap0")),
+            ("snap0?project=shop", Some("snap0")),
+            ("a%25b", None),
+            ("why?", None),
+            ("why??project=shop", None),
+        ] {
+            assert_eq!(plain_name(&format!("/1.0/instances/db/snapshots/{rest}"), "shop"), name, "{rest}");
         }
     }
 }

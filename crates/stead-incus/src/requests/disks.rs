@@ -134,9 +134,9 @@ impl Disk {
     pub fn rename(&self, name: &str) -> Request {
         self.post("", &json!({ "name": name }))
     }
-    /// Lists the snapshots. Those of a custom volume are named `VOLUME/SNAPSHOT`.
+    /// Lists the URLs of the snapshots.
     pub fn snapshots(&self) -> Request {
-        self.request("/snapshots", Request::get).query("recursion", "1")
+        self.request("/snapshots", Request::get)
     }
     /// Creates a snapshot that does not expire.
     pub fn create_snapshot(&self, snapshot: &str) -> Request {

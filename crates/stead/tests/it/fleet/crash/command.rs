@@ -160,6 +160,13 @@ impl<'a> Running<'a> {
         self.inject(fault, off);
     }
 
+    /// Lets the command continue without a fault. Returns whether it succeeded.
+    pub fn finish(mut self) -> bool {
+        self.release();
+        within(RECOVERY_TIMEOUT, "the command ends", || self.child.try_wait().unwrap().is_some());
+        self.child.wait().unwrap().success()
+    }
+
     fn release(&mut self) {
         if let Some(process) = self.suspended.take() {
             // A power cut may have ended it.

@@ -3,6 +3,7 @@
 use super::{
     super::client::run,
     Lab, SOURCE, TARGET,
+    command::Running,
     lab::{BTRFS, DIR, MEMBERS, RECOVERY_TIMEOUT},
     unit::Unit,
 };
@@ -12,6 +13,7 @@ use crate::{
 };
 use serde_json::Value;
 use std::{fs, process::Command};
+use stead_incus::Scope;
 use stead_testkit::{parts::Parts, stead_test, wait::within};
 
 fn moves_as_a_whole(lab: &Lab, units: &[Unit<'_>], members: &[&str]) {
@@ -126,6 +128,19 @@ fn backs_up_and_restores(lab: &Lab, units: &[Unit<'_>], to: &str) {
         run(&lab.f, &format!("start {name}"));
         assert_eq!((unit.generation(), unit.member(), unit.settings()), (saved, to.to_owned(), before));
     }
+}
+
+/// The engine forgets the import of the root disk five seconds after its end, and a large volume takes longer to upload.
+fn a_slow_upload_is_restored(lab: &Lab, unit: &Unit<'_>) {
+    let repository = lab.repository();
+    let repository = repository.each_ref().map(String::as_str);
+    let trial = [&["restore-instances", unit.name(), "--trial"][..], &repository].concat();
+    let running = Running::held_at(lab, &trial, "import-partly-sent", 1);
+    let client = &lab.f.client;
+    within(RECOVERY_TIMEOUT, "the engine forgets its operations", || {
+        lab.f.runtime.block_on(client.operations(Scope::AllProjects)).unwrap().is_empty()
+    });
+    assert!(running.finish());
 }
 
 fn bad_repositories_lose_nothing(lab: &Lab, unit: &Unit<'_>) {
@@ -327,6 +342,7 @@ fn a_unit_has_a_replica_and_a_tested_backup() {
             .stdout
             .contains("passes its check")
     );
+    a_slow_upload_is_restored(&lab, &unit);
     lab.f.delete(unit.name());
     run(&lab.f, &format!("storage volume delete {BTRFS} {}-data --target {SOURCE}", unit.name()));
     lab.fleet_ok(&["repair", "--put-back", &format!("{TARGET}:stead-replica-1-{}", unit.name())]);
