@@ -7,7 +7,7 @@ use crate::{
     temporary::name_of_original,
     volumes::{UNIT_DRIVERS, has_directories},
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use stead_core::instance::{DROP_LINKS_AND_ACLS, EVACUATE, UNPROTECTED_MOVE, is_true};
 use stead_incus::{
     Client, Error,
@@ -83,6 +83,19 @@ pub struct Access {
     pub has_shell: bool,
     /// Whether a placement scriptlet must see the move. It would take a copy for a new instance.
     pub scriptlet_checks_moves: bool,
+}
+
+/// Fetches the storage of each project once. A pool lists all its volumes, so doing that for each instance takes quadratic time.
+#[derive(Debug, Default)]
+pub struct StorageCache(BTreeMap<String, Storage>);
+
+impl StorageCache {
+    pub async fn get(&mut self, client: &Client, project: &str) -> Result<&Storage, Error> {
+        Ok(match self.0.entry(project.to_owned()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Storage::fetch(client, project).await?),
+        })
+    }
 }
 
 impl Storage {

@@ -6,12 +6,15 @@ use crate::{
     volumes::Volumes,
 };
 use stead_incus::types::Instance;
-use stead_instance::unit::{
-    UnitError, copies,
-    names::is_auxiliary,
-    promotion,
-    record::{Promotion, Replica},
-    replica::damage,
+use stead_instance::{
+    protection::Storage,
+    unit::{
+        UnitError, copies,
+        names::is_auxiliary,
+        promotion,
+        record::{Promotion, Replica},
+        replica::damage,
+    },
 };
 use stead_placement::snapshot::InstanceId;
 
@@ -52,7 +55,9 @@ pub(super) async fn put_back(
         return refused("its instance exists; if that instance's member is dead, use `stead fleet failover`");
     } else if begun.is_none() && power::may_run(copy) {
         return refused("it is not stopped");
-    } else if let Some(reason) = damage(volumes.client, &replica).await? {
+    }
+    let storage = Storage::fetch(volumes.client, &id.project).await?;
+    if let Some(reason) = damage(volumes.client, &storage, &replica).await? {
         return refused(&reason);
     }
     let new = Promotion { original: None, replica: copy.name.clone(), start: false, is_rolled_back: false };

@@ -18,7 +18,7 @@ use stead_incus::{
     types::{Instance, Member},
 };
 use stead_instance::{
-    protection::Storage,
+    protection::StorageCache,
     unit::{
         Unit, UnitError,
         names::{Role, is_auxiliary},
@@ -118,12 +118,13 @@ pub async fn plan(request: Request<'_>, names: &[String]) -> Result<Plan, Replic
     let (all, members) = list(request, names).await?;
     let planner = Planner { request, replicas: Replica::list(&all)?, all: &all, members: &members };
     let mut plan = Plan::default();
+    let mut storages = StorageCache::default();
     for instance in all.iter().filter(|instance| is_own(instance)) {
         let is_named = names.iter().any(|name| id_of(instance).is_named(name));
         if is_named
             || names.is_empty() && (planner.is_due(instance) || Schedule::of_replica(instance).is_err())
         {
-            match Box::pin(planner.step(instance)).await {
+            match Box::pin(planner.step(instance, &mut storages)).await {
                 Ok(step) => plan.steps.push(step),
                 Err(error) => plan.refused.push((id_of(instance), chain(&error))),
             }
@@ -158,7 +159,7 @@ impl Planner<'_> {
     }
 
     /// A new replica has no member yet.
-    async fn step(&self, instance: &Instance) -> Result<Step, UnitError> {
+    async fn step(&self, instance: &Instance, storages: &mut StorageCache) -> Result<Step, UnitError> {
         let Request { client, shell, .. } = self.request;
         let refused = |reason: String| Err(UnitError::Refused(reason));
         let own = Vec::from_iter(self.replicas.iter().filter(|replica| replica.is_of(instance)).cloned());
@@ -177,15 +178,17 @@ impl Planner<'_> {
             ));
         }
         let project = project_of(instance);
-        let storage = Storage::fetch(client, project).await?;
-        let unit = Unit::fetch(client, &storage, instance).await?;
+        let storage = storages.get(client, project).await?;
+        let unit = Unit::fetch(client, storage, instance).await?;
         let obstacle = replica::obstacle(&unit).or_else(|| storage.restriction(instance));
         if let Some(reason) = obstacle.filter(|_| schedule.is_some()) {
             return refused(reason);
         }
         let (action, current) = match usable {
             _ if schedule.is_none() => (Action::Delete, None),
-            Some((replica, _)) if replica::can_refresh(Volumes { client, shell }, &unit, replica).await? => {
+            Some((replica, _))
+                if replica::can_refresh(Volumes { client, shell }, storage, &unit, replica).await? =>
+            {
                 (Action::Refresh, Some(replica.clone()))
             }
             _ => (Action::Create, None),

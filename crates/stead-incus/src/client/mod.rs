@@ -13,6 +13,7 @@ mod instances;
 mod migration;
 mod operations;
 mod server;
+mod shared_reads;
 mod storage;
 
 pub use images::fingerprint as image_fingerprint;
@@ -33,6 +34,7 @@ use crate::{
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use shared_reads::SharedReads;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 
@@ -45,6 +47,7 @@ pub use crate::request::TRANSFER_TIMEOUT;
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<Inner>,
+    shared_reads: Option<Arc<SharedReads>>,
 }
 
 #[derive(Debug)]
@@ -62,7 +65,16 @@ impl Client {
     /// Fails if the TLS identity is invalid.
     pub fn new(dialect: Dialect, endpoint: Endpoint) -> Result<Self, Error> {
         let transport = Transport::new(endpoint)?;
-        Ok(Self { inner: Arc::new(Inner { transport, dialect, server: Mutex::new(None) }) })
+        Ok(Self {
+            inner: Arc::new(Inner { transport, dialect, server: Mutex::new(None) }),
+            shared_reads: None,
+        })
+    }
+    /// Returns a client whose concurrent, identical reads share one request. A reply can then be slightly older than its
+    /// read, so use this only where nothing is changed.
+    #[must_use]
+    pub fn sharing_reads(&self) -> Self {
+        Self { shared_reads: Some(Arc::default()), ..self.clone() }
     }
     /// Connects to a server and detects whether it runs Incus or LXD.
     pub async fn discover(endpoint: Endpoint) -> Result<Self, Error> {
@@ -99,9 +111,15 @@ impl Client {
     /// - [`Error::Api`] if the server rejects the request for another reason.
     pub async fn send(&self, request: &Request) -> Result<(Envelope, Option<ETag>), Error> {
         self.check_features(request).await?;
-        let response = self.inner.transport.send(request).await?;
-        let etag = response.header(http::header::ETAG).map(ETag::new);
-        Ok((parse_envelope(request, &response)?, etag))
+        let send = async {
+            let response = self.inner.transport.send(request).await?;
+            let etag = response.header(http::header::ETAG).map(ETag::new);
+            Ok((parse_envelope(request, &response)?, etag))
+        };
+        match &self.shared_reads {
+            Some(reads) if request.method() == http::Method::GET => Box::pin(reads.read(request, send)).await,
+            _ => send.await,
+        }
     }
     /// Fails if the server does not support a feature that the request requires.
     pub(crate) async fn check_features(&self, request: &Request) -> Result<(), Error> {

@@ -44,7 +44,7 @@ pub async fn promote(
     let no_point = || UnitError::Refused("its replica has no recovery point".into());
     let point = replica.record.point.clone().ok_or_else(no_point)?;
     let name = replica.record.of.clone();
-    damage(client, &replica).await?.map_or(Ok(()), |reason| Err(UnitError::Refused(reason)))?;
+    damage(client, &storage, &replica).await?.map_or(Ok(()), |reason| Err(UnitError::Refused(reason)))?;
     if !promotion.is_rolled_back {
         await_idle(client, &project, &replica.instance.name).await?;
         replica

@@ -61,10 +61,13 @@ pub fn obstacle(unit: &Unit) -> Option<String> {
 
 /// Returns why a replica cannot be rolled back to its recorded point, such as a snapshot that a user has deleted. A replica whose
 /// promotion has begun is not looked at.
-pub async fn damage(client: &Client, replica: &Replica) -> Result<Option<String>, UnitError> {
+pub async fn damage(
+    client: &Client,
+    storage: &Storage,
+    replica: &Replica,
+) -> Result<Option<String>, UnitError> {
     let Replica { instance, record } = replica;
     let Some(point) = record.point.as_ref().filter(|_| record.promotion.is_none()) else { return Ok(None) };
-    let storage = Storage::fetch(client, project_of(instance)).await?;
     let volumes = point.layout.volumes.iter().map(|volume| {
         let name = names::volume_name(&instance.name, &volume.name);
         storage.volume(project_of(instance), &instance.location, &volume.pool, &name)
@@ -82,7 +85,12 @@ pub async fn damage(client: &Client, replica: &Replica) -> Result<Option<String>
 }
 
 /// Returns whether sending the changes since the replica's point is enough. Otherwise the unit needs a new replica.
-pub async fn can_refresh(volumes: Volumes<'_>, unit: &Unit, replica: &Replica) -> Result<bool, UnitError> {
+pub async fn can_refresh(
+    volumes: Volumes<'_>,
+    storage: &Storage,
+    unit: &Unit,
+    replica: &Replica,
+) -> Result<bool, UnitError> {
     let Some(point) = replica.record.point.as_ref().filter(|point| point.layout == Layout::of(unit)) else {
         return Ok(false);
     };
@@ -105,7 +113,7 @@ pub async fn can_refresh(volumes: Volumes<'_>, unit: &Unit, replica: &Replica) -
     };
     let disks = unit.disks();
     let (damage, bases) =
-        tokio::try_join!(damage(client, replica), try_join_all(disks.iter().map(has_base)))?;
+        tokio::try_join!(damage(client, storage, replica), try_join_all(disks.iter().map(has_base)))?;
     Ok(damage.is_none() && bases.into_iter().all(|has_base| has_base))
 }
 

@@ -198,10 +198,12 @@ impl Volumes<'_> {
     /// Searches the database, and the disks of `members`, which must be online.
     pub async fn survey(self, members: &[&str]) -> Result<Survey, VolumeError> {
         let client = self.client;
-        let mut pools = client.storage_pools().await?;
+        let (mut pools, listed) = tokio::try_join!(
+            client.storage_pools(),
+            client.list_instances(Scope::AllProjects, Detail::Settings, None)
+        )?;
         let shared = client.shared_pools(&pools).await?;
         pools.retain(|pool| !shared.contains(&pool.name));
-        let listed = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
         let instances: Instances = listed.into_iter().map(|i| (id_of(&i), i)).collect();
 
         let search =

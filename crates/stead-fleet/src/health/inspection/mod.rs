@@ -154,6 +154,9 @@ pub async fn inspect(mut health: Health, options: InspectOptions<'_>) -> (Health
     }
     let (ready, absent): (Vec<_>, Vec<_>) = health.members.iter().partition(|m| can_be_inspected(m));
     let ready = ready.iter().map(|m| m.name.as_str()).collect();
+    // Several checks begin with the same lists.
+    let client = options.client.sharing_reads();
+    let options = InspectOptions { client: &client, ..options };
     let inspector = Inspector { options, health: &health, ready, omissions: RefCell::default() };
     for member in absent {
         let what = format!("storage, networks, images and instances on {}", member.name);

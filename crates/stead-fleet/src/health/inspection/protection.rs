@@ -7,7 +7,7 @@ use crate::{
         Level::{Critical, Warning},
         Problem,
     },
-    instance::{id_of, power, temporary::is_temporary},
+    instance::{id_of, power, project_of, temporary::is_temporary},
     shell::quote,
 };
 use jiff::{SignedDuration, Timestamp};
@@ -17,6 +17,7 @@ use stead_incus::{Scope, requests::instances::Detail, types::Instance};
 use stead_instance::{
     interval,
     mover::Arrival,
+    protection::StorageCache,
     service,
     unit::{
         names::{self, Role},
@@ -70,8 +71,11 @@ impl Inspector<'_> {
             problems.into_iter().chain(begun).for_each(|problem| add(instance, problem));
         }
         let newest = own().filter_map(|instance| Some((instance, Replica::newest(&replicas, instance)?.0)));
+        let mut storages = StorageCache::default();
         for (instance, replica) in newest {
-            let Some(Some(reason)) = self.attempt(WHAT, damage(client, replica)).await else { continue };
+            let look =
+                async { damage(client, storages.get(client, project_of(instance)).await?, replica).await };
+            let Some(Some(reason)) = self.attempt(WHAT, look).await else { continue };
             let text = format!("has {}, whose replica cannot replace it: {reason}", id_of(instance));
             let next = format!("run `stead fleet replicate {}`", quote(&id_of(instance).to_string()));
             add(instance, Problem::new(Warning, Kind::ReplicaLagging, text, next));

@@ -47,6 +47,7 @@ use stead_incus::{
     types::{Config, Devices, Instance},
 };
 use stead_instance::{
+    protection::StorageCache,
     service,
     unit::{UnitError, names::is_auxiliary, promotion, replica::damage},
 };
@@ -220,8 +221,13 @@ async fn plan_with(
     let plan = Box::pin(place(request, &facts, member)).await;
     let mut failover =
         from_plan(&facts, member, &plan.map_err(EvacuationError::Plan)?).map_err(EvacuationError::Unit)?;
+    let mut storages = StorageCache::default();
     for replacement in std::mem::take(&mut failover.replacements) {
-        match damage(request.client, &replacement.replica).await.map_err(EvacuationError::Unit)? {
+        let look = async {
+            let storage = storages.get(request.client, &replacement.instance.project).await?;
+            damage(request.client, storage, &replacement.replica).await
+        };
+        match look.await.map_err(EvacuationError::Unit)? {
             Some(reason) => failover.remaining.push((replacement.instance, reason)),
             None => failover.replacements.push(replacement),
         }
