@@ -12,8 +12,10 @@ pub fn output(command: &mut Command) -> Result<String> {
     let args: Vec<_> = command.get_args().map(|a| a.to_string_lossy().into_owned()).collect();
     let result = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {program}"))?;
     if !result.status.success() {
-        let stderr = String::from_utf8_lossy(&result.stderr);
-        let tail: Vec<&str> = stderr.lines().rev().take(60).collect();
+        // With `--json`, the reason can be on stdout.
+        let printed = [result.stdout, result.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed);
+        let tail: Vec<&str> = printed.lines().rev().take(60).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
         bail!("{program} {} ({}): {}", args.join(" "), result.status, tail.join("\n"));
     }

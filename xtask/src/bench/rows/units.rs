@@ -103,6 +103,15 @@ impl Site<'_> {
         Ok(done)
     }
 
+    /// Each of the engine's own copies between members leaks an event listener, which gets a copy of all later log messages.
+    fn restart_daemons(&self) -> Result<()> {
+        for node in ["node1", "node2"] {
+            self.cluster.run(&["fault", NAME, node, "--service", "incusd", "--kill"])?;
+            self.cluster.on(node, "incus admin waitready --timeout 120")?;
+        }
+        Ok(())
+    }
+
     fn member(&self) -> Result<String> {
         Ok(self.sh("incus list '^db$' -c L -f csv")?.trim().to_owned())
     }
@@ -152,6 +161,7 @@ impl Site<'_> {
         );
         let forget = format!("incus delete copy; incus storage volume delete {pool} copy --target node2");
         let timed = |script: &str| -> Result<f64> {
+            self.restart_daemons()?;
             self.time(pool, script)?;
             let time = median((0..self.runs).map(|_| self.time(pool, script)).collect::<Result<_>>()?);
             self.sh(&forget).map(|_| time)
@@ -173,6 +183,7 @@ impl Site<'_> {
             "old={last}; {}; incus config set db user.stead.replica=1h",
             snapshots("delete", "$old")
         ))?;
+        self.restart_daemons()?;
         self.fleet(&["replicate"])?;
         let (mut times, mut sent, mut pauses, mut changed) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
         for _ in 0..self.runs {
