@@ -189,10 +189,17 @@ const BENCHMARKS: &[Benchmark] = &[
     },
     Benchmark {
         name: "units-large",
-        description: "the same with a volume of 3 GB",
+        description: "the same on btrfs with a volume of 3 GB",
         needs: &[Root, Programs(&["incus", "restic"])],
         peer: None,
         run: rows::units::run_large,
+    },
+    Benchmark {
+        name: "units-large-dir",
+        description: "its replication on dir",
+        needs: &[Root, Programs(&["incus", "restic"])],
+        peer: None,
+        run: rows::units::run_large_on_dir,
     },
     Benchmark {
         name: "together",

@@ -27,14 +27,24 @@ const AWAIT_ADDRESS: &str = "until incus list '^db$' -c 4 -f csv | grep -q .; do
 const PAGE: u64 = 8 << 10;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
-    measure(bench, 300, bench.runs)
+    measure(bench, 300, bench.runs, |site| Ok([site.on_btrfs()?, site.on_dir()?].concat()))
 }
 
+/// Each large benchmark has its own cluster, because the nodes' disks keep the space of deleted copies.
 pub fn run_large(bench: &Bench) -> Result<Vec<Row>> {
-    measure(bench, 3000, 1)
+    measure(bench, 3000, 1, |site| site.on_btrfs())
 }
 
-fn measure(bench: &Bench, megabytes: u64, runs: usize) -> Result<Vec<Row>> {
+pub fn run_large_on_dir(bench: &Bench) -> Result<Vec<Row>> {
+    measure(bench, 3000, 1, |site| site.on_dir())
+}
+
+fn measure(
+    bench: &Bench,
+    megabytes: u64,
+    runs: usize,
+    work: fn(&Site<'_>) -> Result<Vec<Row>>,
+) -> Result<Vec<Row>> {
     let cluster = bench.cluster(NAME, CLUSTER)?;
     bench.image("incus-node")?;
     let files = cluster.dir().join("overlay/srv");
@@ -46,12 +56,7 @@ fn measure(bench: &Bench, megabytes: u64, runs: usize) -> Result<Vec<Row>> {
     cluster.up()?;
     let site = Site { bench, cluster: &cluster, bytes: megabytes * 1_000_000, runs, changes: Cell::new(0) };
     cluster.on("node1", "incus image import /srv/metadata /srv/rootfs --alias units")?;
-    site.sh("for n in 1 2; do incus storage create plain dir --target node$n; done; incus storage create plain dir")?;
-    site.fleet(&["backup-instances", "--init"])?;
-    let mut rows = site
-        .with_unit("default", || Ok([site.replication("default")?, site.backups()?, site.moves()?]))?
-        .concat();
-    rows.extend(site.with_unit("plain", || site.replication("plain"))?);
+    let mut rows = work(&site)?;
     rows.iter_mut().for_each(|row| row.name = format!("{megabytes} MB: {}", row.name));
     Ok(rows)
 }
@@ -65,6 +70,18 @@ struct Site<'a> {
 }
 
 impl Site<'_> {
+    fn on_btrfs(&self) -> Result<Vec<Row>> {
+        self.fleet(&["backup-instances", "--init"])?;
+        self.with_unit("default", || {
+            Ok([self.replication("default")?, self.backups()?, self.moves()?].concat())
+        })
+    }
+
+    fn on_dir(&self) -> Result<Vec<Row>> {
+        self.sh("for n in 1 2; do incus storage create plain dir --target node$n; done; incus storage create plain dir")?;
+        self.with_unit("plain", || self.replication("plain"))
+    }
+
     fn with_repository(&self, command: &mut Command) -> Result<String> {
         command.env("RESTIC_REPOSITORY", self.cluster.dir().join("repository")).env("RESTIC_PASSWORD", NAME);
         output(command.env("RESTIC_CACHE_DIR", self.cluster.dir().join("cache")))
@@ -107,7 +124,11 @@ impl Site<'_> {
     fn restart_daemons(&self) -> Result<()> {
         for node in ["node1", "node2"] {
             self.cluster.run(&["fault", NAME, node, "--service", "incusd", "--kill"])?;
-            self.cluster.on(node, "incus admin waitready --timeout 120")?;
+        }
+        // A member reconnects to the other at a heartbeat.
+        for (node, other) in [("node1", "node2"), ("node2", "node1")] {
+            let query = format!("incus query /1.0/resources?target={other}");
+            self.cluster.on(node, &format!("timeout 120 sh -c 'until {query}; do sleep 0.5; done'"))?;
         }
         Ok(())
     }
@@ -256,7 +277,8 @@ impl Site<'_> {
                 "s",
                 ours,
                 theirs,
-                Bounds::limit(0.25),
+                // With the small volume, the stop and the start alone take almost a quarter of the baseline.
+                if self.bytes < 1 << 30 { Bounds::limit(0.45).goal(0.25) } else { Bounds::limit(0.25) },
             ),
             Row::against("the same, against only stop and start", "s", ours, restart, Bounds::limit(2.0)),
         ])
