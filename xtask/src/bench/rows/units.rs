@@ -176,6 +176,8 @@ impl Site<'_> {
     }
 
     fn replication(&self, pool: &str) -> Result<Vec<Row>> {
+        // On btrfs, even the large volume takes only seconds, so a single run would be mostly noise.
+        let runs = if pool == "default" { self.bench.runs } else { self.runs };
         let refresh = format!(
             "incus storage volume copy {pool}/data {pool}/copy --refresh --target node1 --destination-target node2
              incus copy db copy --refresh --target node2 -c boot.autostart=false -d data,source=copy"
@@ -184,7 +186,7 @@ impl Site<'_> {
         let timed = |script: &str| -> Result<f64> {
             self.restart_daemons()?;
             self.time(pool, script)?;
-            let time = median((0..self.runs).map(|_| self.time(pool, script)).collect::<Result<_>>()?);
+            let time = median((0..runs).map(|_| self.time(pool, script)).collect::<Result<_>>()?);
             self.sh(&forget).map(|_| time)
         };
         let plain = if pool == "default" { timed(&refresh)? } else { 0.0 };
@@ -207,7 +209,7 @@ impl Site<'_> {
         self.restart_daemons()?;
         self.fleet(&["replicate"])?;
         let (mut times, mut sent, mut pauses, mut changed) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
-        for _ in 0..self.runs {
+        for _ in 0..runs {
             changed = self.change(pool)?;
             let (before, mut report) = (self.received_bytes()?, Value::Null);
             times.push(seconds(|| self.fleet(&["replicate", "db"]).map(|printed| report = printed))?);
