@@ -28,9 +28,9 @@ use stead_instance::{
     unit::{
         Unit, UnitError, copies, dataset,
         names::{self, MAX_NAME_BYTES, Role},
+        outage::while_online,
         point,
         schedule::{Schedule, backed_up, backup_mark},
-        while_online,
     },
 };
 use stead_os::chain;
@@ -277,7 +277,7 @@ async fn back_up_one(context: Context<'_>, step: &Step) -> Result<Done, BackupEr
         hold::at("backup-copied").await;
         let (taken, member) = (manifest.taken, manifest.member.clone());
         let store = async { Ok(context.until_stopped(store(context, manifest, &disks, &boot)).await) };
-        Ok::<_, BackupError>((while_online(client, &[&member], store).await??, taken, pause))
+        Ok::<_, BackupError>((while_online(context.volumes(), &[&member], store).await??, taken, pause))
     };
     let stored = Box::pin(stored).await;
     if let Ok((_, taken, _)) = &stored {
@@ -292,7 +292,7 @@ async fn back_up_one(context: Context<'_>, step: &Step) -> Result<Done, BackupEr
             copies::delete_disks(context.volumes(), &[&disks[1..], &disks[..1]].concat(), &Evidence::Unused)
                 .await
         };
-        match while_online(client, &[&root.member], delete).await {
+        match while_online(context.volumes(), &[&root.member], delete).await {
             // If this fails, the next run finds no copy, and removes the record.
             Ok(()) => drop(record_copy(context, &step.instance, String::new()).await),
             Err(error) => {

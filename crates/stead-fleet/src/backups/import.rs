@@ -29,6 +29,7 @@ use stead_instance::{
     unit::{
         UnitError, copies, dataset,
         names::{self, Role},
+        outage::await_online,
     },
     volumes::UNIT_DRIVERS,
 };
@@ -224,6 +225,7 @@ async fn import(
     }
     unpacked.into_iter().collect::<Result<(), _>>()?;
     hold::at("import-unpacked").await;
+    await_online(context.volumes(), &[member, &receiver]).await?;
     for (disk, volume) in
         disks[1..].iter().zip(volumes).filter_map(|(disk, volume)| Some((disk.as_ref()?, volume)))
     {
@@ -241,6 +243,7 @@ async fn import(
     if now != boots {
         return Err(UnitError::Restarted(if now.0 == boots.0 { receiver } else { member.clone() }).into());
     }
+    await_online(context.volumes(), &[member]).await?;
     Ok(client.instance(project, name).await?.value)
 }
 

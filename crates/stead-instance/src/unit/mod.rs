@@ -4,12 +4,14 @@
 //! |---|---|
 //! | [`names`] | names the copies of a unit |
 //! | [`point`] | pauses a unit, so that all its disks are from one moment |
+//! | [`outage`] | distinguishes a dead member from one that is busy with a transfer |
 //! | [`copies`] | gives a copy settings with which it cannot disturb its original, and deletes copies |
 //! | [`record`], [`replica`] | creates and refreshes a replica, and records its recovery point |
 //! | [`schedule`] | says when a replica or a backup is due, and when it is late |
 //! | [`promotion`] | replaces a lost instance with its replica, and keeps the diverged original |
 
 pub mod copies;
+pub mod outage;
 pub mod point;
 pub mod promotion;
 pub mod record;
@@ -19,15 +21,12 @@ pub mod schedule;
 pub use crate::copy_names as names;
 
 use crate::{project_of, protection::Storage, volumes::VolumeError};
-use std::time::Duration;
 use stead_core::{Failure, FailureKind, format::FormatError};
 use stead_incus::{
     Client, Error,
     requests::disks::{Disk, DiskKind},
     types::{Instance, Volume},
 };
-
-const OFFLINE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum UnitError {
@@ -183,30 +182,6 @@ impl Storage {
         own.iter()
             .map(|(pool, name)| self.volume(project_of(instance), &instance.location, pool, name))
             .collect()
-    }
-}
-
-/// Awaits `work`, unless the cluster marks one of `members` as offline first. The engines take minutes to give up on a
-/// transfer from a dead host.
-pub async fn while_online<T>(
-    client: &Client,
-    members: &[&str],
-    work: impl Future<Output = Result<T, UnitError>>,
-) -> Result<T, UnitError> {
-    let offline = async {
-        loop {
-            tokio::time::sleep(OFFLINE_POLL_INTERVAL).await;
-            let all = client.members().await.unwrap_or_default();
-            if let Some(lost) =
-                all.into_iter().find(|m| m.status == "Offline" && members.contains(&&*m.server_name))
-            {
-                return lost.server_name;
-            }
-        }
-    };
-    tokio::select! {
-        done = Box::pin(work) => done,
-        member = Box::pin(offline) => Err(UnitError::Offline(member)),
     }
 }
 

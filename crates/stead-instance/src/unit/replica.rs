@@ -5,9 +5,11 @@
 //! not from one moment, and a promotion discards it.
 
 use super::{
-    Unit, UnitError, copies, dataset, names, point,
+    Unit, UnitError, copies, dataset, names,
+    outage::{await_online, while_online},
+    point,
     record::{Layout, Point, Record, Replica},
-    tie, while_online,
+    tie,
 };
 use crate::{
     deletion::Evidence,
@@ -153,7 +155,7 @@ pub async fn refresh(
         }
         run.commit(&mut replica, &boot, point, pause).await
     };
-    while_online(client, &[&unit.root.member, &member], work).await
+    while_online(volumes, &[&unit.root.member, &member], work).await
 }
 
 /// Creates the replica `name` on `member`. Older replicas keep their points, but can no longer be refreshed.
@@ -184,7 +186,7 @@ pub async fn create(
         let mut replica = Replica { instance: client.instance(project, name).await?.value, record };
         run.commit(&mut replica, &boot, point, pause).await
     };
-    while_online(client, &[&unit.root.member, member], work).await
+    while_online(volumes, &[&unit.root.member, member], work).await
 }
 
 /// Deletes the snapshots that the disk of a replica with this index has received after `kept`, and all other points.
@@ -229,6 +231,11 @@ impl<'a> Run<'a> {
         Ok(tokio::try_join!(self.source.boot(), self.target.boot())?.into())
     }
 
+    /// Follows each step that can write much.
+    async fn await_online(&self) -> Result<(), UnitError> {
+        await_online(self.volumes, &[&self.source.member.0, &self.target.member.0]).await
+    }
+
     /// Returns the instance's [`UNIT`], after setting it if necessary.
     async fn identify(&self) -> Result<String, UnitError> {
         let Disk { project, name, .. } = &self.unit.root;
@@ -255,6 +262,7 @@ impl<'a> Run<'a> {
         let point = Point::new(self.unit, older);
         let pause = point::take(self.volumes.client, self.unit, &point.name).await?;
         hold::at("point-taken").await;
+        self.await_online().await?;
         Ok((point, pause))
     }
 
@@ -286,6 +294,7 @@ impl<'a> Run<'a> {
     ) -> Result<Replicated, UnitError> {
         let client = self.volumes.client;
         hold::at("replica-sent").await;
+        self.await_online().await?;
         let base = replica.record.point.as_ref();
         let finish = async |(index, (disk, copy)): (usize, (&Disk, &Disk))| -> Result<(), UnitError> {
             let received = client.disk_snapshots(copy).await?;
@@ -311,6 +320,7 @@ impl<'a> Run<'a> {
             is_same.ok_or_else(|| UnitError::Restarted(host.member.0.clone()))?;
         }
         hold::at("replica-synced").await;
+        self.await_online().await?;
         let (name, taken) = (point.name.clone(), point.taken);
         replica.write(client, Record { point: Some(point), ..replica.record.clone() }).await?;
         hold::at("replica-recorded").await;

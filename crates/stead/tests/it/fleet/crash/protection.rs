@@ -12,7 +12,11 @@ use crate::{
     fleet::Fleet,
 };
 use serde_json::Value;
-use std::{fs, process::Command};
+use std::{
+    fs,
+    process::Command,
+    time::{Duration, Instant},
+};
 use stead_incus::Scope;
 use stead_testkit::{parts::Parts, stead_test, wait::within};
 
@@ -349,6 +353,21 @@ fn a_unit_has_a_replica_and_a_tested_backup() {
     run(&lab.f, &format!("start {}", unit.name()));
     assert_eq!(unit.generation(), 1);
     unit.sh(unit.name(), "! busybox dd if=/dev/urandom of=/srv/beyond-the-quota bs=1M count=40 conv=fsync");
+    lab.f.w.down(lab.f.name);
+}
+
+#[stead_test(engine, long)]
+fn a_replication_waits_for_a_member_that_misses_its_heartbeats() {
+    let lab = Lab::up("un-busy", "incus-node");
+    let unit = Unit::start(&lab, DIR);
+    let mut running = Running::held_at(&lab, &["replicate", unit.name()], "replica-synced", 1);
+    lab.f.w.ok(&["fault", lab.f.name, TARGET, "--service", "incusd", "--pause"]);
+    lab.await_offline(TARGET);
+    let seen = Instant::now();
+    assert!(running.poll(Duration::from_millis(100), || seen.elapsed() > Duration::from_secs(6)));
+    lab.f.w.ok(&["heal", lab.f.name]);
+    assert!(running.finish());
+    assert!(lab.fleet_ok(&["replicate"]).contains("no replica is due"));
     lab.f.w.down(lab.f.name);
 }
 
