@@ -14,6 +14,8 @@ use tokio::time::Instant;
 /// Maximum duration of a single wait request. A dead peer, such as a member that lost power, is detected within this
 /// time.
 const MAX_WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
+/// How long a server may stay unreachable, however long the operation may take.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Delay before retrying an unreachable server, which may be starting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
@@ -86,10 +88,22 @@ impl Client {
         operation: &Operation,
         timeout: Duration,
         every: Duration,
+        report: impl FnMut(&OperationStatus),
+    ) -> Result<OperationStatus, Error> {
+        self.follow(operation, timeout, UNREACHABLE_TIMEOUT, every, report).await
+    }
+
+    async fn follow(
+        &self,
+        operation: &Operation,
+        timeout: Duration,
+        unreachable_timeout: Duration,
+        every: Duration,
         mut report: impl FnMut(&OperationStatus),
     ) -> Result<OperationStatus, Error> {
         let deadline = Instant::now() + timeout;
         let mut interrupted = false;
+        let mut answered = Instant::now();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.poll_operation(operation, every.min(MAX_WAIT_PER_REQUEST).min(left)).await? {
@@ -102,13 +116,22 @@ impl Client {
                             message: status.err,
                         });
                     }
-                    Outcome::Running => report(&status),
+                    Outcome::Running => {
+                        answered = Instant::now();
+                        report(&status);
+                    }
                 },
                 PollResult::NotFound => {
                     return Err(Error::OutcomeUnknown {
                         request: operation.request.clone(),
                         operation: operation.path.clone(),
                         interrupted,
+                    });
+                }
+                PollResult::Unreachable if answered.elapsed() >= unreachable_timeout => {
+                    return Err(Error::Timeout {
+                        request: operation.request.clone(),
+                        after: unreachable_timeout,
                     });
                 }
                 PollResult::Unreachable => {
@@ -191,5 +214,21 @@ impl Client {
             }
             Err(e) => Err(e),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Dialect, Endpoint, request::TRANSFER_TIMEOUT};
+
+    #[tokio::test]
+    async fn a_server_that_stays_unreachable_ends_a_long_wait() {
+        let directory = tempfile::tempdir().unwrap();
+        let client = Client::new(Dialect::Incus, Endpoint::Unix(directory.path().join("missing"))).unwrap();
+        let operation = Operation::new("r", "/1.0/operations/u");
+        let ended =
+            client.follow(&operation, TRANSFER_TIMEOUT, RECONNECT_DELAY, MAX_WAIT_PER_REQUEST, |_| ()).await;
+        assert!(matches!(ended, Err(Error::Timeout { after: RECONNECT_DELAY, .. })), "{ended:?}");
     }
 }
