@@ -1,5 +1,6 @@
 //! Reads, merges and writes file trees as streams of validated entries: tar, cpio, squashfs and directories.
 
+pub mod bounded;
 pub mod compression;
 pub mod cpio;
 pub(crate) mod directory;

@@ -1,16 +1,21 @@
 //! Checks a saved cluster's archive against size and content limits before anything is unpacked.
 
 use std::{
-    cell::Cell,
     fs::File,
     io,
     io::{Read, Write},
     path::{Component, Path, PathBuf},
-    rc::Rc,
 };
 use stead_cluster::{Layout, Record, access::backup_file, state::shared_volumes};
 use stead_core::format::{self, FormatError};
-use stead_image::{ImageError, archive::compression, store::space};
+use stead_image::{
+    ImageError,
+    archive::{
+        bounded::{BoundedArchive, stored_size},
+        compression,
+    },
+    store::space,
+};
 
 /// The first bytes of a zstd frame (RFC 8878, section 3.1.1).
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
@@ -18,8 +23,6 @@ const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const MAX_ENTRIES: usize = 1_000_000;
 /// Maximum size of `cluster.json`: the largest allowed cluster file, as indented JSON.
 const MAX_RECORD_BYTES: u64 = 64 << 20;
-/// Maximum size of one entry's headers. A sparse disk needs 24 bytes per extent.
-const MAX_HEADER_BYTES: u64 = 64 << 20;
 /// Assumed disk space overhead per entry.
 const BLOCK_BYTES: u64 = 4096;
 /// The top-level entries that `stead cluster save` writes, besides backups.
@@ -81,8 +84,7 @@ pub(super) fn check(path: &Path, directory: &Path) -> Result<Option<File>, ScanE
 
 /// Checks the entries of an uncompressed archive. `has_space` is called with the bytes that are needed so far.
 pub fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>) -> Result<(), ScanError> {
-    let allowed = Rc::new(Cell::new(MAX_HEADER_BYTES));
-    let mut archive = tar::Archive::new(Limited { from: tar, allowed: Rc::clone(&allowed) });
+    let mut archive = BoundedArchive::new(tar);
     let (mut total, mut has_record) = (0_u64, false);
     for (count, entry) in archive.entries()?.enumerate() {
         let mut entry = entry?;
@@ -110,32 +112,11 @@ pub fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>
                 return Err(ScanError::Io(newer.into()));
             }
         }
-        // The holes of a sparse disk take no space.
-        let is_sparse = entry.header().entry_type().is_gnu_sparse();
-        let stored = if is_sparse { entry.header().entry_size()? } else { entry.size() };
-        total = total.saturating_add(stored).saturating_add(BLOCK_BYTES);
+        total = total.saturating_add(stored_size(&entry)?).saturating_add(BLOCK_BYTES);
         has_space(total).map_err(ScanError::Space)?;
-        allowed.set(stored.saturating_add(MAX_HEADER_BYTES));
     }
-    // Read to the end to verify the zstd frame's checksum.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    archive.finish()?;
     if has_record { Ok(()) } else { Err(ScanError::NoRecord) }
-}
-
-/// A reader that fails after `allowed` bytes. It is needed because the tar reader buffers long names and sparse maps in
-/// memory without a limit.
-struct Limited<R> {
-    from: R,
-    allowed: Rc<Cell<u64>>,
-}
-
-impl<R: Read> Read for Limited<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.from.read(buffer)?;
-        let left = self.allowed.get().checked_sub(count as u64);
-        self.allowed.set(left.ok_or_else(|| io::Error::other("a header is too large"))?);
-        Ok(count)
-    }
 }
 
 /// A reader that also copies its data to a file, if one is given.

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_core::{Architecture, text::one_line};
+use stead_image::archive::bounded::BoundedArchive;
 use stead_spec::oci::Reference;
 
 /// Size limits for one JSON document and for all of them. Larger files are taken to be layers.
@@ -107,15 +108,18 @@ impl Platforms {
 
 /// Reads an entire tar archive.
 pub(super) fn read(archive: impl Read) -> Result<Contents, ContentsError> {
-    read_entries(tar::Archive::new(archive).entries()?, u64::MAX)
+    read_entries(BoundedArchive::new(archive).entries()?, u64::MAX)
 }
 
 /// Like [`read`], for an uncompressed archive of `length` bytes. It skips the layers.
 pub(super) fn read_seeking(archive: impl Read + Seek, length: u64) -> Result<Contents, ContentsError> {
-    read_entries(tar::Archive::new(archive).entries_with_seek()?, length)
+    read_entries(BoundedArchive::new(archive).entries_with_seek()?, length)
 }
 
-fn read_entries(entries: tar::Entries<'_, impl Read>, length: u64) -> Result<Contents, ContentsError> {
+fn read_entries<'a, R: Read + 'a>(
+    entries: impl Iterator<Item = io::Result<tar::Entry<'a, R>>>,
+    length: u64,
+) -> Result<Contents, ContentsError> {
     let mut documents = Documents::default();
     let mut budget = MAX_TOTAL_BYTES;
     for (count, entry) in entries.enumerate() {
@@ -141,7 +145,7 @@ fn read_entries(entries: tar::Entries<'_, impl Read>, length: u64) -> Result<Con
         }
         if let Ok(document) = serde_json::from_slice(&bytes) {
             let exceeded = || ContentsError::Limit(format!("{} MiB of JSON", MAX_TOTAL_BYTES >> 20));
-            budget = budget.checked_sub(size).ok_or_else(exceeded)?;
+            budget = budget.checked_sub(size + path.as_os_str().len() as u64).ok_or_else(exceeded)?;
             documents.0.insert(path.to_owned(), document);
         }
     }
@@ -340,6 +344,16 @@ mod tests {
             assert!(matches!(truncated, Err(ContentsError::Read(_))), "{truncated:?}");
         }
         assert!(matches!(read(&tar(&[("notes", json!("text"))])[..]), Err(ContentsError::NoIndex)));
+    }
+
+    #[test]
+    fn an_endless_name_is_not_read_into_memory() {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::GNULongName);
+        header.set_size(1 << 30);
+        header.set_cksum();
+        let error = read(header.as_bytes().chain(io::repeat(b'x'))).unwrap_err();
+        assert_eq!(error.to_string(), "a header is too large");
     }
 
     #[test]

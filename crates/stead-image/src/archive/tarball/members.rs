@@ -17,6 +17,9 @@ const MAX_EXTENSION_BYTES: u64 = 8 << 20;
 /// headers.
 const MAX_ARCHIVE_BYTES: u64 = 64 << 30;
 
+/// Size limit for all extended headers, long names and sparse maps together. Callers keep the names and attributes in memory.
+const MAX_METADATA_BYTES: u64 = 256 << 20;
+
 /// A file, directory or link in a tar archive.
 #[derive(Debug, Clone)]
 pub struct Member {
@@ -52,6 +55,8 @@ pub struct Members<R> {
     /// Name of the last member read, for error messages.
     last: Option<Vec<u8>>,
     global: Records,
+    /// The bytes that count towards [`MAX_METADATA_BYTES`].
+    metadata_bytes: u64,
     /// Whether the end-of-archive marker has been read.
     ended: bool,
 }
@@ -82,7 +87,16 @@ fn decimal(bytes: &[u8]) -> Option<u64> {
 impl<R: Read> Members<R> {
     /// Creates a reader for an uncompressed archive.
     pub fn new(reader: R) -> Self {
-        Self { reader, position: 0, remaining: 0, padding: 0, last: None, global: Vec::new(), ended: false }
+        Self {
+            reader,
+            position: 0,
+            remaining: 0,
+            padding: 0,
+            last: None,
+            global: Vec::new(),
+            metadata_bytes: 0,
+            ended: false,
+        }
     }
 
     /// Returns the next member, or `None` at the end-of-archive marker or at EOF. Call [`Members::finish`] afterwards
@@ -105,6 +119,8 @@ impl<R: Read> Members<R> {
                 header.entry_size().map_err(|e| rejected(&name, format!("has an invalid size: {e}")))?;
             match kind {
                 EntryType::XGlobalHeader => {
+                    // Any number of these can precede a member, so even an empty one counts.
+                    self.count_metadata(BLOCK_BYTES)?;
                     let records = self.extension(&name, size)?;
                     self.global.extend(parse_records(&name, &records)?);
                     if self.global.len() as u64 > MAX_EXTENSION_BYTES / BLOCK_BYTES {
@@ -260,6 +276,14 @@ impl<R: Read> Members<R> {
         Ok(())
     }
 
+    fn count_metadata(&mut self, bytes: u64) -> Result<(), TarError> {
+        self.metadata_bytes += bytes;
+        if self.metadata_bytes > MAX_METADATA_BYTES {
+            return Err(TarError::TooLarge { unit: "bytes of extended headers", limit: MAX_METADATA_BYTES });
+        }
+        Ok(())
+    }
+
     /// Reads the data of an extended header or long name.
     fn extension(&mut self, name: &[u8], size: u64) -> Result<Vec<u8>, TarError> {
         if size > MAX_EXTENSION_BYTES {
@@ -268,6 +292,7 @@ impl<R: Read> Members<R> {
                 format!("is an extended header of {size} bytes, which exceeds the limit"),
             ));
         }
+        self.count_metadata(size)?;
         self.begin_data(name, size)?;
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
         let n = self.fill(&mut bytes)?;
@@ -282,6 +307,10 @@ impl<R: Read> Members<R> {
         long_name: Option<Vec<u8>>,
         long_link: Option<Vec<u8>>,
     ) -> Result<Member, TarError> {
+        // The global records apply to each member.
+        self.count_metadata(
+            self.global.iter().map(|(key, value)| 1 + key.len() + value.len()).sum::<usize>() as u64,
+        )?;
         let old_name = header.path_bytes().into_owned();
         let pax_value =
             |key: &str| value(&local, key).or_else(|| value(&self.global, key)).map(<[u8]>::to_vec);
@@ -345,6 +374,7 @@ impl<R: Read> Members<R> {
             extents: VecDeque::from([(0, size)]),
         };
         self.sparse(header, &local, &mut member)?;
+        self.count_metadata((member.extents.len() * size_of::<(u64, u64)>()) as u64)?;
         Ok(member)
     }
 
@@ -797,6 +827,20 @@ mod tests {
         );
         let bad = [block("x", b'x', b"99 path=a\n"), block("c", b'0', b"")];
         assert!(files(&bad.concat()).unwrap_err().to_string().contains("malformed extended header"));
+    }
+
+    #[test]
+    fn extended_headers_are_limited_in_total() {
+        let attribute = record("SCHILY.xattr.user.a", &"x".repeat(1 << 20));
+        let file = block("f", b'0', b"");
+        for (start, repeated) in [
+            (vec![], [block("x", b'x', attribute.as_bytes()), file.clone()].concat()),
+            (vec![], block("g", b'g', attribute.as_bytes())),
+            (block("g", b'g', attribute.as_bytes()), file),
+        ] {
+            let error = files(&[start, repeated.repeat(257)].concat()).unwrap_err().to_string();
+            assert_eq!(error, "the archive has more than 268435456 bytes of extended headers");
+        }
     }
 
     #[test]

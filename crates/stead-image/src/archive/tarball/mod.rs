@@ -114,6 +114,10 @@ const MAX_NAME_BYTES: usize = 255;
 const MAX_PATH_BYTES: usize = 4095;
 /// Maximum path depth. Only a malicious archive nests deeper.
 const MAX_DEPTH: usize = 100;
+/// Limits on the directories that an archive implies but does not list, and on the total size of their paths. Each entry can
+/// imply [`MAX_DEPTH`] of them.
+const MAX_IMPLIED_DIRECTORIES: u64 = 500_000;
+const MAX_IMPLIED_BYTES: u64 = 64 << 20;
 
 pub(crate) fn rejected(entry: &[u8], reason: impl Into<String>) -> TarError {
     let shown: Vec<u8> = entry.iter().copied().take(300).collect();
@@ -360,6 +364,8 @@ pub struct Tree {
     seen: BTreeMap<Vec<u8>, State>,
     /// Whether the archive is stacked on lower layers. If so, its hard links may point to files in those layers.
     has_lower_layers: bool,
+    implied_directories: u64,
+    implied_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -413,11 +419,27 @@ impl Tree {
         }
         for (at, _) in path.iter().enumerate().filter(|(_, b)| **b == b'/') {
             if !self.seen.contains_key(&path[..at]) {
-                self.seen.insert(path[..at].to_vec(), State::Implied);
+                self.imply(&path[..at])?;
             }
         }
         self.seen.insert(path.clone(), state);
         Ok(before.is_some_and(|s| s != State::Implied))
+    }
+
+    fn imply(&mut self, directory: &[u8]) -> Result<(), TarError> {
+        self.implied_directories += 1;
+        self.implied_bytes += directory.len() as u64;
+        if self.implied_directories > MAX_IMPLIED_DIRECTORIES {
+            return Err(TarError::TooLarge { unit: "unlisted directories", limit: MAX_IMPLIED_DIRECTORIES });
+        }
+        if self.implied_bytes > MAX_IMPLIED_BYTES {
+            return Err(TarError::TooLarge {
+                unit: "bytes in the paths of unlisted directories",
+                limit: MAX_IMPLIED_BYTES,
+            });
+        }
+        self.seen.insert(directory.to_vec(), State::Implied);
+        Ok(())
     }
 }
 
@@ -687,6 +709,15 @@ mod tests {
             check_entries(&cut[..], &TarPolicy::OVERLAY),
             Err(TarError::TooLarge { .. } | TarError::Read(_))
         ));
+    }
+
+    #[test]
+    fn implied_directories_are_limited() {
+        let below = format!("/{}", "d".repeat(40)).repeat(MAX_DEPTH - 1);
+        let mut tree = Tree::default();
+        let error =
+            (0..400).find_map(|n| tree.add(&Entry::directory(format!("{n}{below}").as_bytes(), 0o755)).err());
+        assert!(error.unwrap().to_string().ends_with("unlisted directories"));
     }
 
     #[test]
