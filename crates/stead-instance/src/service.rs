@@ -121,15 +121,15 @@ impl Serving {
 }
 
 impl Outages {
-    /// Observes the groups of those instances for which `is_affected` holds.
+    /// Observes the groups of those instances for which `is_affected` holds. `all` has the instances of all projects.
     pub async fn groups(
         &self,
         client: &Client,
+        all: &[Instance],
         is_affected: impl Fn(&Instance) -> bool,
-    ) -> Result<Vec<Serving>, Error> {
-        let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
+    ) -> Vec<Serving> {
         let mut found = Vec::new();
-        for ((_, group), members) in self.spread_groups(&all) {
+        for ((_, group), members) in self.spread_groups(all) {
             if !members.iter().any(|instance| is_affected(instance) && power::is_running(instance)) {
                 continue;
             }
@@ -141,7 +141,7 @@ impl Outages {
                 found.push(Serving { group: group.to_owned(), instances });
             }
         }
-        Ok(found)
+        found
     }
 
     /// Returns the refusal to stop `instance`, if it is the last serving one of its group.
@@ -150,7 +150,8 @@ impl Outages {
             return Ok(None);
         }
         let only = BTreeSet::from([id_of(instance)]);
-        let groups = self.groups(client, |other| only.contains(&id_of(other))).await?;
+        let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
+        let groups = self.groups(client, &all, |other| only.contains(&id_of(other))).await;
         Ok(groups.iter().find(|group| group.instances == only).map(Serving::refusal))
     }
 

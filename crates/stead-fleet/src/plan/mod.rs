@@ -147,31 +147,52 @@ pub async fn for_cluster(
 /// Like [`for_cluster`], for a cluster that has just been observed.
 pub async fn for_facts(
     client: &Client,
-    mut facts: Facts,
+    facts: Facts,
     policy: &Policy,
     goal: &Goal,
     options: ObserveOptions<'_>,
 ) -> Result<ClusterPlan, PlanError> {
+    let facts = measure(client, facts, policy, options).await;
+    for_measured(client, &facts, policy, goal, options).await
+}
+
+/// Adds the instances' CPU usage and the members' current kernel limits to the facts.
+pub(crate) async fn measure(
+    client: &Client,
+    mut facts: Facts,
+    policy: &Policy,
+    options: ObserveOptions<'_>,
+) -> Facts {
     facts.usage = usage::measure(client, &facts, policy, options.shell, options.gather.cache_dir).await;
     let kernels =
         Kernels::query(client, &facts.all_members(), options.shell, &facts.kernel_requirements()).await;
-    facts.kernels = kernels;
+    Facts { kernels, ..facts }
+}
+
+/// Like [`for_facts`], for the result of [`measure`].
+pub(crate) async fn for_measured(
+    client: &Client,
+    facts: &Facts,
+    policy: &Policy,
+    goal: &Goal,
+    options: ObserveOptions<'_>,
+) -> Result<ClusterPlan, PlanError> {
     let own = own::find(client, &facts.instances).await;
     let scriptlet = Installed::fetch(client).await.map_err(request_failed("get the placement scriptlet"))?;
     let mut rejections = current_rejections(options.rejections, scriptlet.as_ref());
-    let mut unfit = UnfitMembers::new(client, options.shell, &facts);
+    let mut unfit = UnfitMembers::new(client, options.shell, facts);
     unfit.take_from(&mut rejections);
-    let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), &facts);
+    let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), facts);
     let (mut sizes, mut images) = (Sizes::new(), ImageSizes::new());
-    let unprotected = unprotected(&facts, options.shell, scriptlet.as_ref());
+    let unprotected = unprotected(facts, options.shell, scriptlet.as_ref());
     let neighbours = match goal {
         Goal::Return { .. } => Vec::new(),
-        _ => Neighbours::find(&facts, &snapshot_with(&facts, &sizes, &rejections), policy),
+        _ => Neighbours::find(facts, &snapshot_with(facts, &sizes, &rejections), policy),
     };
     let is_drain = matches!(goal, Goal::Drain(_)) || !policy.drain.is_empty();
     let mut rounds = 0;
     let GoalPlan { snapshot, policy, mut plan } = loop {
-        let mut snapshot = snapshot_with(&facts, &sizes, &rejections);
+        let mut snapshot = snapshot_with(facts, &sizes, &rejections);
         for i in &mut snapshot.instances {
             i.pinned |= own.contains(&i.workload.id) && i.migration != Migration::Live;
             i.pinned |= unprotected.contains_key(&i.workload.id);
@@ -191,14 +212,14 @@ pub async fn for_facts(
         check_drain_names(&snapshot, policy)?;
         let mut apart = snapshot.clone();
         let has_replicas =
-            !matches!(goal, Goal::Return { .. }) && copies::keep_from_replicas(&facts, &mut apart, policy);
+            !matches!(goal, Goal::Return { .. }) && copies::keep_from_replicas(facts, &mut apart, policy);
         let mut planned = goal.plan(&apart, policy).map_err(PlanError::Inconsistent)?;
         // An instance that must leave its member may join its replica, which the next replication then replaces.
         if has_replicas && is_drain && !planned.plan.report.refusals.is_empty() {
             planned = goal.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
         }
         if Box::pin(unfit.check_moves(&planned.plan)).await
-            || Box::pin(vetoes.check_moves(&facts, &planned.plan)).await
+            || Box::pin(vetoes.check_moves(facts, &planned.plan)).await
         {
             continue;
         }
@@ -214,16 +235,16 @@ pub async fn for_facts(
             break planned;
         }
         for instance in facts.instances.iter().filter(|i| unknown.contains(&id_of(i))) {
-            let size = size::measure(client, &facts, options.shell, &mut images, instance).await;
+            let size = size::measure(client, facts, options.shell, &mut images, instance).await;
             sizes.insert(id_of(instance), size.map_err(|e| PlanError::Size(Box::new(e)))?);
         }
     };
     verify(&snapshot, &policy, goal.objective(), &plan)?;
     plan.report.findings.extend(neighbours.iter().filter(|_| !is_drain).map(Neighbours::finding));
-    explain_ties(&mut plan, &facts, &own, unprotected);
+    explain_ties(&mut plan, facts, &own, unprotected);
     let vms = facts.instances.iter().filter(|i| i.is_opennebula_vm() && crate::instance::power::may_run(i));
     let opennebula = vms.map(id_of).collect();
-    Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan, own, opennebula })
+    Ok(ClusterPlan { fingerprint: facts.fingerprint.clone(), snapshot, plan, own, opennebula })
 }
 
 /// Returns the instances that could not survive a power cut during their move, each with the reason.

@@ -208,17 +208,19 @@ impl<'a> Operator<'a> {
         restart: bool,
         emit: impl Fn(Event),
     ) -> Result<Report, UpgradeError> {
-        let (world, request) = (&self.hosts, self.request());
-        let context = Context {
-            world,
-            request,
+        Box::pin(upgrade(self.context(&emit), options, restart, self.stop.subscribe())).await
+    }
+
+    fn context<'c>(&'c self, emit: &'c dyn Fn(Event)) -> Context<'c> {
+        Context {
+            world: &self.hosts,
+            request: self.request(),
             timeout: Duration::ZERO,
             check_storage: true,
             is_unattended: false,
             clock: &noon,
-            emit: &emit,
-        };
-        Box::pin(upgrade(context, options, restart, self.stop.subscribe())).await
+            emit,
+        }
     }
 
     async fn fails(&self, options: &UpgradeOptions, emit: impl Fn(Event)) -> String {
@@ -238,6 +240,21 @@ fn noon() -> ZonedDateTime {
 
 fn reboot() -> UpgradeOptions {
     UpgradeOptions { reboot: true, ..UpgradeOptions::default() }
+}
+
+#[tokio::test]
+async fn a_plan_observes_each_member_once() {
+    let fake = cluster(6);
+    let operator = Operator::new(&fake);
+    let plan =
+        Box::pin(stead_fleet::upgrade::host::plan(operator.context(&|_| {}), &reboot())).await.unwrap();
+    assert_eq!((plan.turns.len(), plan.moves.values().sum::<usize>()), (3, 6));
+    let requests = fake.requests();
+    assert_eq!(
+        requests.iter().filter(|request| request.starts_with("GET /1.0/resources")).count(),
+        3,
+        "{requests:#?}"
+    );
 }
 
 #[tokio::test]

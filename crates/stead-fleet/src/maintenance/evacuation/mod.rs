@@ -7,26 +7,26 @@
 
 mod failback;
 pub mod failover;
+mod planning;
 mod promotions;
 mod remaining;
 mod restoration;
 mod stuck;
 pub(super) mod successor;
 
+pub use planning::plan_evacuation;
+pub(crate) use planning::{plan_each, plan_unless_offline};
 pub use restoration::restore;
 
 use crate::{
     hold,
-    instance::{id_of, operations::is_busy, own},
+    instance::{operations::is_busy, own},
     maintenance::{record, record::EvacuationRecord},
-    observe::GatherOptions,
-    plan,
-    plan::{ClusterPlan, ObserveOptions, PlanError, goal::Goal},
+    plan::{ClusterPlan, PlanError, goal::Goal},
     rebalance,
     rebalance::{
         Clock, Event, Outcome, RebalanceError, Request, Summary,
         journal::{Journal, JournalError},
-        now_s,
     },
     request::{RequestError, request_failed},
 };
@@ -42,7 +42,7 @@ use stead_incus::{
 };
 use stead_instance::{service::Serving, unit::UnitError};
 use stead_placement::{
-    plan::{Finding, Move, Plan, Violation},
+    plan::{Move, Violation},
     snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},
 };
 use tokio::sync::watch;
@@ -356,46 +356,6 @@ pub struct Report {
     /// For an evacuation, whether the member is now evacuated. For a restore, whether the member is restored and has
     /// all its instances back.
     pub is_done: bool,
-}
-
-/// Plans the evacuation of `member` without changing anything.
-pub async fn plan_evacuation(
-    request: Request<'_>,
-    member: &MemberName,
-    clock: Clock<'_>,
-    on_wait: &dyn Fn(String),
-) -> Result<Evacuation, EvacuationError> {
-    let Request { client, policy, journals, shell, .. } = request;
-    let listed = get_member(client, member).await?;
-    if listed.status == "Offline" {
-        return Err(EvacuationError::Offline(member.clone()));
-    }
-    rebalance::check_records(client).await?;
-    let server = client.server_info().await.map_err(request_failed("get the server's information"))?;
-    let learned =
-        Journal::peek(journals, &server.environment.certificate_fingerprint)?.active_rejections(now_s(clock));
-    for _ in 0..MAX_ROUNDS {
-        let gather = GatherOptions { cache_dir: Some(journals), on_wait };
-        let options = ObserveOptions { gather, shell, rejections: &learned };
-        let planned = plan::for_cluster(client, policy, &Goal::Drain(member.clone()), options).await?;
-        // A plan moves nothing off a member that did not respond, so all its instances would count as unmovable.
-        if listed.status != "Online" || !finds_offline(&planned.plan, member) {
-            let mut evacuation = Evacuation::from_plan(member, &planned);
-            let moved = evacuation.restarts();
-            let outages = request.outages();
-            let groups = outages.groups(client, |i| i.location == member.0 || moved.contains(&id_of(i)));
-            evacuation.groups =
-                Box::pin(groups).await.map_err(request_failed("check the instances' services"))?;
-            return Ok(evacuation);
-        }
-        on_wait(format!("waiting for {member}, which is offline"));
-        restoration::wait_until_online(client, member).await?;
-    }
-    Err(EvacuationError::Offline(member.clone()))
-}
-
-fn finds_offline(plan: &Plan, member: &MemberName) -> bool {
-    plan.report.findings.iter().any(|f| matches!(f, Finding::Offline { member: name, .. } if name == member))
 }
 
 /// Moves all instances off a member and marks it as evacuated. The goal in `request` is ignored.

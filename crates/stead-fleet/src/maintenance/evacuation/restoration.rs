@@ -1,8 +1,8 @@
 //! Returns an evacuated member to service, and moves its instances back.
 
 use super::{
-    EvacuationError, MAX_ROUNDS, Report, failback, failover, finds_offline, follow_renames, get_member,
-    remaining, stuck, successor, update_member,
+    EvacuationError, MAX_ROUNDS, Report, failback, failover, follow_renames, get_member,
+    planning::finds_offline, remaining, stuck, successor, update_member,
 };
 use crate::{
     hold,

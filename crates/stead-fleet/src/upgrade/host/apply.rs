@@ -14,10 +14,7 @@ use super::{
 };
 use crate::{
     health::{ApiState, Kind, Level, Problem},
-    maintenance::{
-        evacuation,
-        evacuation::{Evacuation, EvacuationError},
-    },
+    maintenance::{evacuation, evacuation::EvacuationError},
     rebalance,
     rebalance::{Clock, Outcome, Request, StartWindow},
     shell::{
@@ -262,34 +259,15 @@ async fn plan_turns(context: Context<'_>, options: &UpgradeOptions) -> Result<Pl
             obstacles: vec![reason.to_string()],
         })?;
     }
-    let (mut kernels, mut evacuations) = (BTreeMap::new(), BTreeMap::new());
-    for m in &health.members {
-        let member = MemberName(m.name.clone());
-        if let Some(found) =
-            installed_kernels(context.request.shell, &member).await.filter(|_| options.only_needed)
-        {
-            kernels.insert(member.clone(), found);
-        }
-        if let Some(evacuation) = plan_evacuation(context.request, &member, context.clock).await? {
-            evacuations.insert(member, evacuation);
-        }
+    let mut kernels = BTreeMap::new();
+    for member in health.members.iter().filter(|_| options.only_needed).map(|m| MemberName(m.name.clone())) {
+        kernels.extend(installed_kernels(context.request.shell, &member).await.map(|found| (member, found)));
     }
+    let evacuations = Box::pin(evacuation::plan_each(context.request, context.clock)).await?;
     let begun = progress_file(context).await?.read()?.filter(|left| left.step > 0);
     let unfinished = begun.and_then(|left| left.turns.into_iter().next());
     let unfinished = unfinished.filter(|turn| turn.steps.contains(&Step::Restore)).map(|turn| turn.member);
     Ok(Plan::new(&Observed { health, kernels, evacuations, unfinished }, options))
-}
-
-/// Returns `None` if the member is offline.
-async fn plan_evacuation(
-    request: Request<'_>,
-    member: &MemberName,
-    clock: Clock<'_>,
-) -> Result<Option<Evacuation>, EvacuationError> {
-    match evacuation::plan_evacuation(request, member, clock, &|_| {}).await {
-        Err(EvacuationError::Offline(_)) => Ok(None),
-        planned => planned.map(Some),
-    }
 }
 
 async fn progress_file(context: Context<'_>) -> Result<ProgressFile<Progress>, UpgradeError> {
@@ -452,7 +430,7 @@ async fn check_before_turn(
         let health = context.world.inspect(context.world.health().await?).await?;
         let client = context.world.connect().await?;
         let request = Request { client: &client, ..context.request };
-        let evacuation = plan_evacuation(request, member, context.clock).await?;
+        let evacuation = evacuation::plan_unless_offline(request, member, context.clock).await?;
         let mut obstacles = blockers(&health, member, evacuation.as_ref(), options.stop_unmovable);
         let is_down = |p: &&Problem| matches!(p.kind, Kind::ServiceDown | Kind::InstanceStopped);
         obstacles.extend(
