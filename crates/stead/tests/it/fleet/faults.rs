@@ -325,7 +325,7 @@ fn upgrade_through_shell(f: &Fleet) {
     let stead = format!("{} --state-dir {}", binaries::stead(), f.w.state.display());
     let script = format!(
         "#!/bin/sh\nmember=$1; shift\ncase \"$*\" in\n\
-         *reboot) {stead} reboot {0} $member </dev/null >/dev/null 2>&1 & exit 255;;\n\
+         *reboot) {stead} node reboot {0} $member </dev/null >/dev/null 2>&1 & exit 255;;\n\
          *boot_id) set -- 'test -s /run/boot || cat /proc/sys/kernel/random/uuid >/run/boot; cat /run/boot';;\n\
          esac\nexec {stead} exec -T {0} $member -- sh -c \"$*\"\n",
         f.name
