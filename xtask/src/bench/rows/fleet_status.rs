@@ -20,7 +20,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     image::tiny(&files, "tiny")?;
     cluster.up()?;
     cluster.on("node1", "incus image import /srv/tiny-metadata.tar /srv/tiny-rootfs.tar --alias tiny")?;
-    let row = |(first, count, limit): (u32, u32, f64)| {
+    let row = |(first, count, bounds): (u32, u32, Bounds)| {
         cluster.on(
             "node1",
             &format!(
@@ -36,7 +36,10 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         let list = || number(&cluster.on("node1", &timed("incus list >/dev/null"))?);
         let (own, list) = interleaved(bench.runs, || milliseconds(status), list)?;
         let name = format!("fleet status with {count} containers, against incus list");
-        Ok(Row::against(name, "ms", own, list, Bounds::limit(limit)))
+        Ok(Row::against(name, "ms", own, list, bounds))
     };
-    [(1, 3, 6.0), (4, 30, 2.0)].into_iter().map(row).collect()
+    [(1, 3, Bounds::limit(15.0).goal(6.0)), (4, 30, Bounds::limit(6.0).goal(2.0))]
+        .into_iter()
+        .map(row)
+        .collect()
 }

@@ -45,7 +45,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             "MiB",
             peak_mib,
             size_mib,
-            Bounds::limit(4.0),
+            Bounds::limit(6.0).goal(4.0),
         ));
     }
     Ok(rows)

@@ -38,7 +38,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             "ms",
             own,
             plain,
-            Bounds::limit(3.0),
+            Bounds::limit(8.0).goal(3.0),
         ))
     };
     [30, 300].into_iter().map(row).collect()

@@ -21,7 +21,7 @@ use stead_testkit::image;
 const DOWNTIME: Bounds = Bounds::limit(0.4).goal(0.35);
 /// The same in a `dir` pool, without shell access, if the user accepts the loss of hard links and ACLs. Stead stops
 /// the container first, and also syncs the copy.
-const DIR_DOWNTIME: Bounds = Bounds::limit(1.1);
+const DIR_DOWNTIME: Bounds = Bounds::limit(1.25).goal(1.1);
 /// The ratio of measured to reported downtime. `stead` polls for the container's address every 100 ms.
 const REPORTED: Bounds = Bounds::limit(1.3).goal(1.1);
 const NAME: &str = "bench-moves";

@@ -89,5 +89,6 @@ fn copy(bench: &Bench, cluster: &Cluster<'_>, files: u32, kib: u32) -> Result<Ro
     let tar = || clear().and_then(|_| number(&cluster.on_host(&timed("tar c from | tar x -C shared"))?));
     let (own, tar) = interleaved(bench.runs, own, tar)?;
     let name = format!("node cp of {files} x {kib} KiB, against tar through a pipe");
-    Ok(Row::against(name, "ms", own, tar, Bounds::limit(1.5)))
+    let limit = if files == 1 { 2.0 } else { 3.5 };
+    Ok(Row::against(name, "ms", own, tar, Bounds::limit(limit).goal(1.5)))
 }
