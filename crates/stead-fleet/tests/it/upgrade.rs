@@ -258,6 +258,21 @@ async fn a_plan_observes_each_member_once() {
 }
 
 #[tokio::test]
+async fn no_plan_is_made_beside_an_unreadable_evacuation_record() {
+    let fake = cluster(1);
+    let operator = Operator::new(&fake);
+    let damage = |member: &stead_incus::types::Member| {
+        let mut changed = member.writable();
+        changed.config.insert(stead_fleet::evacuation_record::KEY.into(), "{".into());
+        changed
+    };
+    operator.client.change_member("node3", damage).await.unwrap();
+    let planned = Box::pin(stead_fleet::upgrade::host::plan(operator.context(&|_| {}), &reboot())).await;
+    let error = stead_os::chain(&planned.unwrap_err());
+    assert!(error.contains("cannot read user.stead.evacuation of node3"), "{error}");
+}
+
+#[tokio::test]
 async fn planning_waits_for_a_late_heartbeat() {
     let fake = cluster(3);
     fake.set_online("node3", false);

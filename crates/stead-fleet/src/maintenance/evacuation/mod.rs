@@ -7,6 +7,7 @@
 
 mod failback;
 pub mod failover;
+mod online;
 mod planning;
 mod promotions;
 mod remaining;

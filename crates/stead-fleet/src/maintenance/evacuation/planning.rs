@@ -1,6 +1,9 @@
 //! Observes the cluster and plans evacuations, without changing anything.
 
-use super::{Evacuation, EvacuationError, MAX_ROUNDS, get_member, restoration};
+use super::{
+    Evacuation, EvacuationError, MAX_ROUNDS, check_record, get_member,
+    online::{finds_offline, wait_until_online},
+};
 use crate::{
     instance::id_of,
     observe::{self, Facts, GatherOptions, snapshot::Rejections},
@@ -14,10 +17,7 @@ use stead_incus::{
     requests::instances::Detail,
     types::{Instance, Member},
 };
-use stead_placement::{
-    plan::{Finding, Plan},
-    snapshot::MemberName,
-};
+use stead_placement::snapshot::MemberName;
 
 /// Plans the evacuation of `member`.
 pub async fn plan_evacuation(
@@ -40,7 +40,7 @@ pub async fn plan_evacuation(
             return Ok(planner.with_groups(evacuation, &instances).await);
         }
         on_wait(format!("waiting for {member}, which is offline"));
-        restoration::wait_until_online(client, member).await?;
+        wait_until_online(client, member).await?;
     }
     Err(EvacuationError::Offline(member.clone()))
 }
@@ -64,6 +64,7 @@ pub(crate) async fn plan_each(
 ) -> Result<BTreeMap<MemberName, Evacuation>, EvacuationError> {
     let planner = Planner::new(request, clock, &|_| {}).await?;
     let facts = planner.observe().await?;
+    facts.all_members().into_iter().try_for_each(check_record)?;
     let mut evacuations = BTreeMap::new();
     for listed in facts.all_members().into_iter().filter(|listed| listed.status != "Offline") {
         let member = MemberName(listed.server_name.clone());
@@ -123,8 +124,4 @@ impl<'a> Planner<'a> {
         let groups = Box::pin(self.request.outages().groups(self.request.client, all, is_affected)).await;
         Evacuation { groups, ..evacuation }
     }
-}
-
-pub(super) fn finds_offline(plan: &Plan, member: &MemberName) -> bool {
-    plan.report.findings.iter().any(|f| matches!(f, Finding::Offline { member: name, .. } if name == member))
 }

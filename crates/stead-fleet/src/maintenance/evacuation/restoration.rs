@@ -2,7 +2,8 @@
 
 use super::{
     EvacuationError, MAX_ROUNDS, Report, failback, failover, follow_renames, get_member,
-    planning::finds_offline, remaining, stuck, successor, update_member,
+    online::{finds_offline, wait_until_online},
+    remaining, stuck, successor, update_member,
 };
 use crate::{
     hold,
@@ -14,19 +15,14 @@ use crate::{
     request::request_failed,
     volumes::Volumes,
 };
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 use stead_incus::should_run::ShouldRun;
-use stead_incus::{Client, types::Instance};
-use stead_os::poll::Poller;
+use stead_incus::types::Instance;
 use stead_placement::{
     plan::Violation,
     snapshot::{InstanceId, MemberName},
 };
 use tokio::sync::watch;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time allowed for a restored member to come online. This is long enough for two heartbeats.
-const ONLINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Restores a member and moves back the instances that its evacuation moved away.
 ///
@@ -132,15 +128,4 @@ async fn move_back(
         moved.summary.moves.splice(0..0, earlier);
     }
     Ok(moved)
-}
-
-/// Waits until the cluster reports a member as online. A member must be online to receive instances.
-pub(super) async fn wait_until_online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
-    let poller = Poller::new(ONLINE_TIMEOUT, POLL_INTERVAL);
-    while get_member(client, member).await?.status != "Online" {
-        if !poller.wait().await {
-            return Err(EvacuationError::Offline(member.clone()));
-        }
-    }
-    Ok(())
 }
