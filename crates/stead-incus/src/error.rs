@@ -264,6 +264,12 @@ impl Error {
         let endings = ["is offline", "is currently offline"];
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. } if endings.iter().any(|e| message.ends_with(e)))
     }
+    /// Returns whether a file request failed before it had any effect, because the socket of the container's file helper
+    /// was gone. A helper that exits can remove the socket of another container's helper (`FileSFTPConn` in driver_lxc.go,
+    /// <https://github.com/canonical/lxd/issues/18403>).
+    pub(crate) fn is_file_helper_lost(&self) -> bool {
+        matches!(self, Self::Api { message, .. } if message.contains("forkfile.sock: connect:"))
+    }
     /// Returns whether the engine rejected the request permanently, so that an identical retry will fail too.
     ///
     /// The engines return 400 for some invalid options and 500 for others. Every error response therefore counts as

@@ -8,6 +8,7 @@ use crate::{
         files::{self, Attributes, NewFile},
         instances,
     },
+    types::Instance,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -16,6 +17,8 @@ use std::time::Duration;
 const SHORT_SYNC: Duration = Duration::from_millis(50);
 /// After this long, the second that a flush can save no longer matters.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A file helper that gets no connection exits after 15 s (`main_forkfile.go`).
+const HELPER_LIFETIME: Duration = Duration::from_secs(17);
 /// The errors of `newMigrationSink` for a request without secrets: that of LXD 5.0, and that of later engines.
 const LACKS_SECRET: [&str; 2] = ["Missing control secret", "connection secret missing from migration sink"];
 
@@ -43,6 +46,23 @@ pub enum FileKind {
     Directory(Vec<String>),
 }
 
+/// Sends a file request, and repeats it once if the engine has lost the socket of the container's file helper.
+///
+/// The second request has to wait until that helper has exited. The helper removes the socket as it exits, so an earlier
+/// request would start another helper without one.
+async fn with_file_helper<T, F>(send: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    match send().await {
+        Err(error) if error.is_file_helper_lost() => {
+            tokio::time::sleep(HELPER_LIFETIME).await;
+            send().await
+        }
+        sent => sent,
+    }
+}
+
 impl Client {
     /// Reads a file, symlink or directory from an instance.
     ///
@@ -56,7 +76,7 @@ impl Client {
         limit_bytes: u64,
     ) -> Result<FileStat, Error> {
         let request = files::get(project, instance, path).with_size_limit(limit_bytes);
-        let response = self.raw(&request).await?;
+        let response = with_file_helper(|| self.raw(&request)).await?;
         let header = |h: Header| response.header(self.dialect().header(h)).unwrap_or_default();
         let kind = match header(Header::Kind) {
             "directory" => {
@@ -84,29 +104,42 @@ impl Client {
         if instance.kind != "container" || instance.root_pool().is_some_and(|pool| shared.contains(pool)) {
             return Ok(());
         }
-        self.raw(&files::get(project, name, "/")).await.map(drop)
+        let request = files::get(project, name, "/");
+        with_file_helper(|| self.raw(&request)).await.map(drop)
     }
     /// Like [`Self::sync_container`] for a stopped container, but returns only when the sync has ended.
-    ///
-    /// The engines wait for their file helper before they lock a container for a refresh (`LockExclusive` in
-    /// driver_lxc.go). This requests a refresh without secrets, which they refuse right after that wait.
     pub async fn sync_stopped_container(&self, project: &str, name: &str) -> Result<(), Error> {
         let instance = self.instance(project, name).await?.value;
         // This delay is safe only if the caller can ask for the member's uptime, and so notices a restart meanwhile.
         if self.dialect() == Dialect::Incus && self.has(Feature::MemberState).await? {
             self.flush(project, name).await;
         }
-        self.raw(&files::get(project, name, "/")).await?;
+        let request = files::get(project, name, "/");
+        match self.raw(&request).await {
+            // For the same reason, this ends the lost helper instead of waiting for it to exit.
+            Err(error) if error.is_file_helper_lost() => {
+                self.end_file_helper(project, &instance).await?;
+                self.raw(&request).await?
+            }
+            sent => sent?,
+        };
         // The engine checks only once a second for a helper that is still syncing.
         tokio::time::sleep(SHORT_SYNC).await;
-        let request = instances::empty_refresh(project, &instance).with_timeout(super::TRANSFER_TIMEOUT);
+        self.end_file_helper(project, &instance).await
+    }
+    /// Ends the file helper of a stopped container, and waits until the helper has synced and exited.
+    ///
+    /// The engines do that before they lock a container for a refresh (`LockExclusive` in driver_lxc.go). This
+    /// requests a refresh without secrets, which they refuse right afterwards.
+    async fn end_file_helper(&self, project: &str, instance: &Instance) -> Result<(), Error> {
+        let request = instances::empty_refresh(project, instance).with_timeout(super::TRANSFER_TIMEOUT);
         match self.send(&request).await {
             Err(Error::Api { message, .. }) if LACKS_SECRET.iter().any(|text| message.contains(text)) => {
                 Ok(())
             }
             Err(error) => Err(error),
             Ok(_) => Err(Error::Refused {
-                subject: name.to_owned(),
+                subject: instance.name.clone(),
                 why: "cannot be synced through this server's API",
             }),
         }
@@ -129,11 +162,12 @@ impl Client {
     ) -> Result<(), Error> {
         let request = files::put(self.dialect(), project, instance, path, new, attributes)
             .with_timeout(super::TRANSFER_TIMEOUT);
-        self.send(&request).await.map(drop)
+        with_file_helper(|| self.send(&request)).await.map(drop)
     }
     /// Deletes a file or an empty directory in an instance.
     pub async fn delete_file(&self, project: &str, instance: &str, path: &str) -> Result<(), Error> {
-        self.send(&files::delete(project, instance, path)).await.map(drop)
+        let request = files::delete(project, instance, path);
+        with_file_helper(|| self.send(&request)).await.map(drop)
     }
     /// Lists the names of an instance's log files.
     pub async fn instance_logs(&self, project: &str, instance: &str) -> Result<Vec<String>, Error> {

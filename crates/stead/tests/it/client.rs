@@ -63,10 +63,41 @@ fn check_engine(image: &str, dialect: Dialect, network: u8, no_instances: Option
     } else {
         run("https", &https, &real::RUNNING_INSTANCE_GROUPS);
         run("unix", &unix, &[real::COMMANDS]);
+        // The engines have the same code here, and the check waits for half a minute.
+        if dialect == Dialect::Lxd {
+            parts.run("lost file helper", || check_lost_file_helper(&w, &runtime, &https, &name));
+        }
         parts.run("restart", || check_restart(&w, &runtime, &https, &name, dialect));
     }
     parts.end();
     w.down(&name);
+}
+
+/// Removes the socket of a container's file helper, as the engine does by mistake when another container's helper exits.
+fn check_lost_file_helper(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &str) {
+    let c = &env.client;
+    let names = ["stead-synced", "stead-read"];
+    runtime.block_on(async {
+        for name in names {
+            let new = instances::NewInstance::from_image(name, "stead-tiny");
+            c.create_instance("default", Some(&env.members[0]), &new).await.unwrap();
+        }
+        for name in names {
+            c.read_file("default", name, "/", 1 << 20).await.unwrap();
+        }
+    });
+    let remove = "find /var/log/ /run/ /var/lib/*/logs/ -name forkfile.sock -print -delete 2>/dev/null; true";
+    let removed = w.exec(cluster, "node1", &["sh", "-c", remove]);
+    assert!(names.iter().all(|name| removed.contains(name)), "{removed}");
+    runtime.block_on(async {
+        let (synced, read) = tokio::join!(
+            c.sync_stopped_container("default", names[0]),
+            c.read_file("default", names[1], "/", 1 << 20)
+        );
+        synced.unwrap();
+        read.unwrap();
+        remove_all(c).await;
+    });
 }
 
 /// Kills the server while the client is waiting for an operation and reading the event stream.
