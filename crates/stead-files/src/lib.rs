@@ -2,6 +2,7 @@
 //!
 //! Callers decide where the files live and what they contain.
 
+pub mod archive;
 pub mod input;
 pub mod partial;
 pub mod reserve;

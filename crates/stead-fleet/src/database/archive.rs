@@ -9,6 +9,7 @@ use std::{
     io::{BufReader, Read},
     path::Path,
 };
+use stead_files::archive::BoundedArchive;
 
 /// Size limit for a raft segment. A real segment holds 8 MiB, or a single larger transaction.
 const MAX_SEGMENT_BYTES: u64 = 1 << 30;
@@ -26,8 +27,8 @@ pub enum ArchiveError {
     Missing(&'static str),
 }
 
-fn open(copy: &Path) -> io::Result<tar::Archive<GzDecoder<BufReader<File>>>> {
-    Ok(tar::Archive::new(GzDecoder::new(BufReader::new(File::open(copy)?))))
+fn open(copy: &Path) -> io::Result<BoundedArchive<GzDecoder<BufReader<File>>>> {
+    Ok(BoundedArchive::new(GzDecoder::new(BufReader::new(File::open(copy)?))))
 }
 
 /// Verifies an archive and returns the last raft entry of the database in it.
@@ -47,8 +48,7 @@ pub fn verify(copy: &Path) -> Result<Option<Position>, ArchiveError> {
         }
         log.add(&name, &content)?;
     }
-    // Read to the end so that the gzip checksum is verified.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    archive.finish()?;
     match has_local {
         true => Ok(log.end()?),
         false => Err(ArchiveError::Missing("database/local.db")),
@@ -79,4 +79,26 @@ pub fn certificate(copy: &Path, name: &str) -> Option<String> {
     let mut entries = archive.entries().ok()?.map_while(Result::ok);
     let entry = entries.find(|entry| entry.path().is_ok_and(|path| path == Path::new(name)))?;
     certificate_fingerprint(io::read_to_string(entry.take(MAX_CERTIFICATE_BYTES)).ok()?.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flate2::{Compression, write::GzEncoder};
+    use std::io::Write;
+
+    #[test]
+    fn an_endless_name_is_not_read_into_memory() {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::GNULongName);
+        header.set_size(4 << 30);
+        header.set_cksum();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut compressed = GzEncoder::new(file.as_file(), Compression::fast());
+        compressed.write_all(header.as_bytes()).unwrap();
+        compressed.write_all(&vec![b'a'; 65 << 20]).unwrap();
+        compressed.finish().unwrap();
+        let error = verify(file.path()).unwrap_err();
+        assert_eq!(stead_os::chain(&error), "cannot read the archive: a header is too large");
+    }
 }

@@ -1,6 +1,5 @@
 //! Reads, merges and writes file trees as streams of validated entries: tar, cpio, squashfs and directories.
 
-pub mod bounded;
 pub mod compression;
 pub mod cpio;
 pub(crate) mod directory;

@@ -8,14 +8,8 @@ use std::{
 };
 use stead_cluster::{Layout, Record, access::backup_file, state::shared_volumes};
 use stead_core::format::{self, FormatError};
-use stead_image::{
-    ImageError,
-    archive::{
-        bounded::{BoundedArchive, stored_size},
-        compression,
-    },
-    store::space,
-};
+use stead_files::archive::{BoundedArchive, stored_size};
+use stead_image::{ImageError, archive::compression, store::space};
 
 /// The first bytes of a zstd frame (RFC 8878, section 3.1.1).
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];

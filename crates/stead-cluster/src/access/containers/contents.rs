@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_core::{Architecture, text::one_line};
-use stead_image::archive::bounded::BoundedArchive;
+use stead_files::archive::BoundedArchive;
 use stead_spec::oci::Reference;
 
 /// Size limits for one JSON document and for all of them. Larger files are taken to be layers.

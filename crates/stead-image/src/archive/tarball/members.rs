@@ -55,6 +55,8 @@ pub struct Members<R> {
     /// Name of the last member read, for error messages.
     last: Option<Vec<u8>>,
     global: Records,
+    /// The size of the headers that `global` came from.
+    global_bytes: u64,
     /// The bytes that count towards [`MAX_METADATA_BYTES`].
     metadata_bytes: u64,
     /// Whether the end-of-archive marker has been read.
@@ -94,6 +96,7 @@ impl<R: Read> Members<R> {
             padding: 0,
             last: None,
             global: Vec::new(),
+            global_bytes: 0,
             metadata_bytes: 0,
             ended: false,
         }
@@ -123,6 +126,7 @@ impl<R: Read> Members<R> {
                     self.count_metadata(BLOCK_BYTES)?;
                     let records = self.extension(&name, size)?;
                     self.global.extend(parse_records(&name, &records)?);
+                    self.global_bytes += size;
                     if self.global.len() as u64 > MAX_EXTENSION_BYTES / BLOCK_BYTES {
                         return Err(rejected(&name, "exceeds the limit on global pax records"));
                     }
@@ -308,9 +312,7 @@ impl<R: Read> Members<R> {
         long_link: Option<Vec<u8>>,
     ) -> Result<Member, TarError> {
         // The global records apply to each member.
-        self.count_metadata(
-            self.global.iter().map(|(key, value)| 1 + key.len() + value.len()).sum::<usize>() as u64,
-        )?;
+        self.count_metadata(self.global_bytes)?;
         let old_name = header.path_bytes().into_owned();
         let pax_value =
             |key: &str| value(&local, key).or_else(|| value(&self.global, key)).map(<[u8]>::to_vec);

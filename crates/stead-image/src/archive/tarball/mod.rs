@@ -118,6 +118,10 @@ const MAX_DEPTH: usize = 100;
 /// imply [`MAX_DEPTH`] of them.
 const MAX_IMPLIED_DIRECTORIES: u64 = 500_000;
 const MAX_IMPLIED_BYTES: u64 = 64 << 20;
+/// Limit on the padding after the end marker. Programs pad to a record, which is rarely larger than 1 MiB.
+const MAX_TAIL_BYTES: u64 = 64 << 20;
+/// How much of a refused archive is read in search of a checksum failure.
+const MAX_DRAINED_BYTES: u64 = 1 << 30;
 
 pub(crate) fn rejected(entry: &[u8], reason: impl Into<String>) -> TarError {
     let shown: Vec<u8> = entry.iter().copied().take(300).collect();
@@ -137,7 +141,7 @@ pub fn walk(
     // Corrupt compressed data can look like a malformed tar before the checksum is reached. Read the rest of the data,
     // so that a checksum failure is reported as the real cause.
     if let Err(TarError::Rejected { .. } | TarError::Malformed { .. }) = &walked
-        && let Err(e) = members.drain(policy.max_bytes)
+        && let Err(e) = members.drain(MAX_DRAINED_BYTES)
         && DecompressError::is_cause_of(&e)
     {
         return Err(TarError::Read(e));
@@ -165,7 +169,7 @@ fn walk_members<R: Read>(
         }
         each(checked, &mut members.contents(&member))?;
     }
-    members.finish(policy.sealed, policy.max_bytes)
+    members.finish(policy.sealed, MAX_TAIL_BYTES)
 }
 
 /// Validates one member against the policy. Returns `None` if the member is skipped.
@@ -718,6 +722,12 @@ mod tests {
         let error =
             (0..400).find_map(|n| tree.add(&Entry::directory(format!("{n}{below}").as_bytes(), 0o755)).err());
         assert!(error.unwrap().to_string().ends_with("unlisted directories"));
+    }
+
+    #[test]
+    fn an_endless_tail_of_zeros_is_refused() {
+        let error = walk(io::repeat(0), &TarPolicy::OVERLAY, |_, _| Ok(())).unwrap_err();
+        assert_eq!(error.to_string(), "the archive has more than 67108864 bytes after the end marker");
     }
 
     #[test]
