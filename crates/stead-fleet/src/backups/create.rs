@@ -9,7 +9,11 @@ use crate::{
     replication::Pause,
     volumes::{Boot, UNIT_DRIVERS},
 };
-use futures_util::future::{join_all, try_join_all};
+use futures_util::{
+    StreamExt,
+    future::{join_all, try_join_all},
+    stream,
+};
 use jiff::Timestamp;
 use serde::Serialize;
 use std::time::Duration;
@@ -24,7 +28,7 @@ use stead_incus::{
     types::{Config, Devices, Instance},
 };
 use stead_instance::{
-    protection::Storage,
+    protection::{Storage, StorageCache},
     unit::{
         Unit, UnitError, copies, dataset,
         names::{self, MAX_NAME_BYTES, Role},
@@ -79,7 +83,7 @@ pub async fn plan(context: Context<'_>, names: &[String], is_for_all: bool) -> R
     if let Some(unknown) = names.iter().find(|name| !own().any(|i| id_of(i).is_named(name))) {
         return Err(BackupError::NoInstance(unknown.clone()));
     }
-    let mut plan = Plan::default();
+    let (mut plan, mut wanted) = (Plan::default(), Vec::new());
     for instance in own() {
         let is_wanted = match Schedule::of_backup(instance) {
             _ if is_for_all || !names.is_empty() => {
@@ -90,11 +94,21 @@ pub async fn plan(context: Context<'_>, names: &[String], is_for_all: bool) -> R
         };
         match is_wanted {
             Ok(false) => {}
-            Ok(true) => match Box::pin(step(context, instance)).await {
-                Ok(step) => plan.steps.push(step),
-                Err(error) => plan.refused.push((id_of(instance), chain(&error))),
-            },
+            Ok(true) => wanted.push(instance),
             Err(reason) => plan.refused.push((id_of(instance), reason)),
+        }
+    }
+    let mut storages = StorageCache::default();
+    for of_project in wanted.chunk_by(|one, next| project_of(one) == project_of(next)) {
+        let storage = storages.get(context.client, project_of(of_project[0])).await.map_err(|e| chain(&e));
+        let plan_one =
+            async |instance| Box::pin(step(context, storage.clone()?, instance)).await.map_err(|e| chain(&e));
+        let steps = stream::iter(of_project.iter().copied()).map(plan_one).buffered(size::CONCURRENCY);
+        for (instance, step) in of_project.iter().zip(steps.collect::<Vec<_>>().await) {
+            match step {
+                Ok(step) => plan.steps.push(step),
+                Err(reason) => plan.refused.push((id_of(instance), reason)),
+            }
         }
     }
     Ok(plan)
@@ -120,15 +134,11 @@ fn obstacle(instance: &Instance) -> Option<String> {
     })
 }
 
-async fn fetch(context: Context<'_>, instance: &Instance) -> Result<(Storage, Unit), BackupError> {
+async fn fetch(context: Context<'_>, storage: &Storage, instance: &Instance) -> Result<Unit, BackupError> {
     obstacle(instance).map_or(Ok(()), |reason| Err(BackupError::Refused(reason)))?;
-    let storage = Storage::fetch(context.client, project_of(instance)).await?;
-    let unit = Unit::fetch(context.client, &storage, instance).await?;
+    let unit = Unit::fetch(context.client, storage, instance).await?;
     let lost = context.volumes().host(&instance.location).await?.copy_obstacle(&unit.disks()).await?;
-    storage
-        .restriction(instance)
-        .or(lost)
-        .map_or(Ok((storage, unit)), |reason| Err(BackupError::Refused(reason)))
+    storage.restriction(instance).or(lost).map_or(Ok(unit), |reason| Err(BackupError::Refused(reason)))
 }
 
 /// Returns the size of a disk's export, as far as it is known.
@@ -143,8 +153,8 @@ async fn export_size(context: Context<'_>, disk: &Disk) -> Result<Option<u64>, B
     Ok(size::of_disk(context.volumes(), disk, false).await?)
 }
 
-async fn step(context: Context<'_>, instance: &Instance) -> Result<Step, BackupError> {
-    let (_, unit) = fetch(context, instance).await?;
+async fn step(context: Context<'_>, storage: &Storage, instance: &Instance) -> Result<Step, BackupError> {
+    let unit = fetch(context, storage, instance).await?;
     let (disks, member) = (unit.disks(), &instance.location);
     let sizes = try_join_all(disks.iter().map(|disk| export_size(context, disk))).await?;
     let of_disks = |counts: &dyn Fn(&Disk) -> bool| -> u64 {
@@ -313,7 +323,8 @@ async fn copy(
     let (client, all) = (context.client, instances(context).await?);
     let instance =
         all.iter().find(|i| id_of(i) == *id).ok_or_else(|| BackupError::NoInstance(id.to_string()))?;
-    let (storage, unit) = fetch(context, instance).await?;
+    let storage = Storage::fetch(client, project_of(instance)).await?;
+    let unit = fetch(context, &storage, instance).await?;
     *disks = free_disks(context, &unit, &all).await?;
     record_copy(context, id, format!("{}:{}", instance.location, disks[0].name)).await?;
     // Only files can remain from an earlier copy with this name.

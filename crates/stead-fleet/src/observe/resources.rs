@@ -88,7 +88,7 @@ pub struct ClusterResources {
 impl ClusterResources {
     /// Collects the resources that `instances` need on `members`, which must be online.
     pub async fn gather(client: &Client, members: &[&str], instances: &[&Instance]) -> Result<Self, Error> {
-        let (pools, projects) = (client.storage_pools().await?, client.projects().await?);
+        let (pools, projects) = tokio::try_join!(client.storage_pools(), client.projects())?;
         let networks = networks_of(client, &projects).await?;
         let rules = MoveRules::fetch(client, &pools, &networks).await?;
         let mut volumes = BTreeMap::new();

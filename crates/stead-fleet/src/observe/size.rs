@@ -4,10 +4,11 @@
 //! bandwidth limit rejects the move.
 
 use crate::{
-    instance::{disks, project_of},
+    instance::{disks, id_of, project_of},
     observe::Facts,
     shell::Shell,
 };
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use stead_incus::{Client, Error, Feature, requests::disks::Disk, types::Instance};
 use stead_instance::{
@@ -16,6 +17,10 @@ use stead_instance::{
     volumes::{Volumes, has_directories},
 };
 use stead_placement::snapshot::InstanceId;
+use tokio::sync::Mutex;
+
+/// How many instances are measured at once. They are often on the same disk.
+pub(crate) const CONCURRENCY: usize = 4;
 
 /// The size of what a move copies, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -26,15 +31,27 @@ pub struct Size {
     pub at_least_mib: u64,
 }
 
-/// Measures an instance's root disk and the volumes that move with it. Disks on shared storage are not copied and count as
-/// zero. `images` caches image sizes between calls.
+/// Measures each instance's root disk and the volumes that move with it. Disks on shared storage are not copied and count as
+/// zero.
 ///
 /// A server that cannot measure a volume is not an error.
-pub async fn measure(
+pub async fn measure_all(
     client: &Client,
     facts: &Facts,
     shell: &dyn Shell,
-    images: &mut ImageSizes,
+    instances: &[&Instance],
+) -> Result<Sizes, Error> {
+    let images = ImageSizes::default();
+    let measurements = Vec::from_iter(instances.iter().map(|i| measure(client, facts, shell, &images, i)));
+    let sizes: Vec<Size> = stream::iter(measurements).buffered(CONCURRENCY).try_collect().await?;
+    Ok(instances.iter().map(|i| id_of(i)).zip(sizes).collect())
+}
+
+async fn measure(
+    client: &Client,
+    facts: &Facts,
+    shell: &dyn Shell,
+    images: &ImageSizes,
     instance: &Instance,
 ) -> Result<Size, Error> {
     let mut total = Size { mib: Some(0), at_least_mib: 0 };
@@ -84,7 +101,7 @@ pub(crate) async fn of_disk(
 pub async fn measure_root(
     client: &Client,
     shell: &dyn Shell,
-    images: &mut ImageSizes,
+    images: &ImageSizes,
     pool: &str,
     instance: &Instance,
 ) -> Result<Size, Error> {
@@ -146,10 +163,11 @@ pub fn snapshots_path(path: &str) -> String {
 }
 
 /// Returns the compressed size of an instance's base image, which is a lower bound for the size of the instance.
-async fn image_size(client: &Client, images: &mut ImageSizes, instance: &Instance) -> Result<u64, Error> {
+async fn image_size(client: &Client, images: &ImageSizes, instance: &Instance) -> Result<u64, Error> {
     let project = project_of(instance);
     let Some(fingerprint) = instance.config.get("volatile.base_image") else { return Ok(0) };
     let key = (project.to_owned(), fingerprint.clone());
+    let mut images = images.lock().await;
     if let Some(known) = images.get(&key) {
         return Ok(*known);
     }
@@ -168,7 +186,7 @@ fn mib(bytes: u64) -> u64 {
 }
 
 /// Image sizes in MiB, keyed by project and fingerprint.
-pub type ImageSizes = BTreeMap<(String, String), u64>;
+pub type ImageSizes = Mutex<BTreeMap<(String, String), u64>>;
 
 /// Measured sizes by instance.
 pub type Sizes = BTreeMap<InstanceId, Size>;

@@ -14,7 +14,7 @@ use crate::{
     observe,
     observe::{
         Facts, FactsError, GatherOptions, size,
-        size::{ImageSizes, Sizes},
+        size::Sizes,
         snapshot::{Rejections, snapshot_with},
         usage,
     },
@@ -35,7 +35,7 @@ use stead_placement::{
     plan_for,
     snapshot::{Constraint, Instance, InstanceId, Migration, SnapshotError},
 };
-use unfit::UnfitMembers;
+use unfit::{Examiner, UnfitMembers};
 use vetoes::Vetoes;
 
 /// Maximum number of times to replan after measuring the instances that a plan moves.
@@ -153,7 +153,7 @@ pub async fn for_facts(
     options: ObserveOptions<'_>,
 ) -> Result<ClusterPlan, PlanError> {
     let facts = measure(client, facts, policy, options).await;
-    for_measured(client, &facts, policy, goal, options).await
+    for_measured(&Examiner::new(client, options.shell, &facts), policy, goal, options).await
 }
 
 /// Adds the instances' CPU usage and the members' current kernel limits to the facts.
@@ -169,21 +169,21 @@ pub(crate) async fn measure(
     Facts { kernels, ..facts }
 }
 
-/// Like [`for_facts`], for the result of [`measure`].
+/// Like [`for_facts`], for an examiner that has the result of [`measure`].
 pub(crate) async fn for_measured(
-    client: &Client,
-    facts: &Facts,
+    examiner: &Examiner<'_>,
     policy: &Policy,
     goal: &Goal,
     options: ObserveOptions<'_>,
 ) -> Result<ClusterPlan, PlanError> {
+    let Examiner { client, facts, .. } = *examiner;
     let own = own::find(client, &facts.instances).await;
     let scriptlet = Installed::fetch(client).await.map_err(request_failed("get the placement scriptlet"))?;
     let mut rejections = current_rejections(options.rejections, scriptlet.as_ref());
-    let mut unfit = UnfitMembers::new(client, options.shell, facts);
+    let mut unfit = UnfitMembers::new(examiner);
     unfit.take_from(&mut rejections);
     let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), facts);
-    let (mut sizes, mut images) = (Sizes::new(), ImageSizes::new());
+    let mut sizes = Sizes::new();
     let unprotected = unprotected(facts, options.shell, scriptlet.as_ref());
     let neighbours = match goal {
         Goal::Return { .. } => Vec::new(),
@@ -223,7 +223,7 @@ pub(crate) async fn for_measured(
         {
             continue;
         }
-        let unknown: Vec<_> = planned
+        let unknown: BTreeSet<_> = planned
             .plan
             .moves
             .iter()
@@ -234,10 +234,9 @@ pub(crate) async fn for_measured(
         if unknown.is_empty() || rounds > MAX_ROUNDS {
             break planned;
         }
-        for instance in facts.instances.iter().filter(|i| unknown.contains(&id_of(i))) {
-            let size = size::measure(client, facts, options.shell, &mut images, instance).await;
-            sizes.insert(id_of(instance), size.map_err(|e| PlanError::Size(Box::new(e)))?);
-        }
+        let instances = Vec::from_iter(facts.instances.iter().filter(|i| unknown.contains(&id_of(i))));
+        let measured = Box::pin(size::measure_all(client, facts, options.shell, &instances)).await;
+        sizes.extend(measured.map_err(|e| PlanError::Size(Box::new(e)))?);
     };
     verify(&snapshot, &policy, goal.objective(), &plan)?;
     plan.report.findings.extend(neighbours.iter().filter(|_| !is_drain).map(Neighbours::finding));

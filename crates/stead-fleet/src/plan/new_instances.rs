@@ -2,7 +2,10 @@
 //!
 //! `stead_placement::place` chooses their members.
 
-use super::{unfit::UnfitMembers, vetoes::Vetoes};
+use super::{
+    unfit::{Examiner, UnfitMembers},
+    vetoes::Vetoes,
+};
 use crate::{
     instance::units,
     observe::{Facts, snapshot, usage},
@@ -139,7 +142,8 @@ async fn place_batches(
     let scriptlet = Installed::fetch(client).await.map_err(request_failed("get the placement scriptlet"))?;
     // The scriptlet is asked without an image, so its answer is meaningless if it depends on the source.
     let mut vetoes = Vetoes::new(client, scriptlet.as_ref().filter(|s| !s.reads("source")), &facts);
-    let mut unfit = UnfitMembers::new(client, shell, &facts);
+    let examiner = Examiner::new(client, shell, &facts);
+    let mut unfit = UnfitMembers::new(&examiner);
     let snapshot = snapshot::snapshot(&facts);
     loop {
         let placement = stead_placement::place(&snapshot, policy, &batch)?;

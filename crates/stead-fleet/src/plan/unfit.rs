@@ -24,13 +24,14 @@ use stead_placement::{
     plan::Violation,
     snapshot::{Constraint, InstanceId, MemberName, Workload},
 };
+use tokio::sync::OnceCell;
 
 /// Time allowed for one kind of check on one member.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const CONCURRENCY: usize = 8;
 
 pub(crate) struct UnfitMembers<'a> {
-    examiner: Examiner<'a>,
+    examiner: &'a Examiner<'a>,
     examined: BTreeSet<MemberName>,
     /// The members that receive no instance.
     excluded: BTreeMap<MemberName, Constraint>,
@@ -41,9 +42,9 @@ pub(crate) struct UnfitMembers<'a> {
 }
 
 impl<'a> UnfitMembers<'a> {
-    pub fn new(client: &'a Client, shell: &'a dyn Shell, facts: &'a Facts) -> Self {
+    pub fn new(examiner: &'a Examiner<'a>) -> Self {
         Self {
-            examiner: Examiner { client, shell, facts },
+            examiner,
             examined: BTreeSet::new(),
             excluded: BTreeMap::new(),
             avoided: BTreeMap::new(),
@@ -111,14 +112,25 @@ impl<'a> UnfitMembers<'a> {
 }
 
 /// Looks for critical faults. Each description continues a sentence that starts with the member's name.
-struct Examiner<'a> {
-    client: &'a Client,
+pub(crate) struct Examiner<'a> {
+    pub client: &'a Client,
+    pub facts: &'a Facts,
     shell: &'a dyn Shell,
-    facts: &'a Facts,
+    /// Each member is examined once for all plans that are made from these facts.
+    faults: BTreeMap<&'a str, OnceCell<Option<String>>>,
 }
 
-impl Examiner<'_> {
+impl<'a> Examiner<'a> {
+    pub fn new(client: &'a Client, shell: &'a dyn Shell, facts: &'a Facts) -> Self {
+        let faults = facts.members.iter().map(|m| (m.member.server_name.as_str(), OnceCell::new()));
+        Self { client, facts, shell, faults: faults.collect() }
+    }
+
     async fn fault(&self, member: &str) -> Option<String> {
+        self.faults.get(member)?.get_or_init(|| self.examine(member)).await.clone()
+    }
+
+    async fn examine(&self, member: &str) -> Option<String> {
         let (storage, network, link, warning) = tokio::join!(
             in_time(self.storage(member)),
             in_time(self.network(member)),

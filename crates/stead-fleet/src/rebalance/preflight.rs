@@ -10,7 +10,7 @@ use crate::{
     shell::{NoShell, Shell},
     sysctl::{Kernels, requirements::Requirements},
 };
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 use stead_incus::{
     Client, Error,
     types::{Instance, Member},
@@ -154,7 +154,7 @@ async fn check_space(
         None if planned.at_least_mib > 0 => planned.at_least_mib,
         None => {
             let Size { mib, at_least_mib } =
-                size::measure_root(client, &NoShell, &mut BTreeMap::new(), pool, instance).await?;
+                size::measure_root(client, &NoShell, &size::ImageSizes::default(), pool, instance).await?;
             mib.unwrap_or(at_least_mib)
         }
     };

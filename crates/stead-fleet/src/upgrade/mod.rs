@@ -83,7 +83,7 @@ pub trait World {
     fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> WorldFuture<'a, ()>;
 }
 
-/// Evaluates the cluster's health once no responding member is listed as offline, or after [`HEARTBEAT_TIMEOUT`].
+/// Evaluates the quorum and the members once no responding member is listed as offline, or after [`HEARTBEAT_TIMEOUT`].
 ///
 /// A restart or a change of leader delays a round of heartbeats. A healthy member can then be listed as offline for a
 /// few seconds, even after it was already back online. `report` receives each member that causes a wait.
@@ -92,10 +92,10 @@ async fn health_after_heartbeats(world: &dyn World, report: impl Fn(String)) -> 
     loop {
         let health = world.health().await?;
         let Some(late) = health.members.iter().find(|m| m.lacks_heartbeat()) else {
-            return world.inspect(health).await;
+            return Ok(health);
         };
         if !wait.because(&late.name, &report).await {
-            return world.inspect(health).await;
+            return Ok(health);
         }
     }
 }

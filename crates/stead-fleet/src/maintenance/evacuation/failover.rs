@@ -19,7 +19,12 @@ use crate::{
     observe,
     observe::{Facts, GatherOptions, offline, snapshot::snapshot},
     plan,
-    plan::{PlanError, bridges::Neighbours, unfit::UnfitMembers, vetoes::Vetoes},
+    plan::{
+        PlanError,
+        bridges::Neighbours,
+        unfit::{Examiner, UnfitMembers},
+        vetoes::Vetoes,
+    },
     query::{Connection, QueryError},
     rebalance::{
         Request,
@@ -244,7 +249,8 @@ async fn place(request: Request<'_>, facts: &Facts, member: &MemberName) -> Resu
     policy.drain.insert(member.clone());
     let scriptlet = Installed::fetch(client).await.map_err(request_failed("get the placement scriptlet"))?;
     let mut vetoes = Vetoes::new(client, scriptlet.as_ref(), facts);
-    let mut unfit = UnfitMembers::new(client, shell, facts);
+    let examiner = Examiner::new(client, shell, facts);
+    let mut unfit = UnfitMembers::new(&examiner);
     loop {
         let mut snapshot = snapshot(facts);
         for i in &mut snapshot.instances {

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     instance::id_of,
     observe::{self, Facts, GatherOptions, snapshot::Rejections},
-    plan::{self, ObserveOptions, PlanError, goal::Goal},
+    plan::{self, ObserveOptions, PlanError, goal::Goal, unfit::Examiner},
     rebalance::{self, Clock, Request, journal::Journal, now_s},
     request::request_failed,
 };
@@ -33,7 +33,10 @@ pub async fn plan_evacuation(
     }
     let planner = Planner::new(request, clock, on_wait).await?;
     for _ in 0..MAX_ROUNDS {
-        if let Some(evacuation) = planner.drain(&planner.observe().await?, &listed).await? {
+        let facts = planner.observe().await?;
+        if let Some(evacuation) =
+            planner.drain(&Examiner::new(client, request.shell, &facts), &listed).await?
+        {
             // Measuring the instances can take long, and the caller may stop some of them next.
             let instances = client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
             let instances = instances.map_err(request_failed("check the instances' services"))?;
@@ -65,10 +68,11 @@ pub(crate) async fn plan_each(
     let planner = Planner::new(request, clock, &|_| {}).await?;
     let facts = planner.observe().await?;
     facts.all_members().into_iter().try_for_each(check_record)?;
+    let examiner = Examiner::new(request.client, request.shell, &facts);
     let mut evacuations = BTreeMap::new();
     for listed in facts.all_members().into_iter().filter(|listed| listed.status != "Offline") {
         let member = MemberName(listed.server_name.clone());
-        let evacuation = match planner.drain(&facts, listed).await? {
+        let evacuation = match planner.drain(&examiner, listed).await? {
             Some(evacuation) => Some(planner.with_groups(evacuation, &facts.instances).await),
             None => plan_unless_offline(request, &member, clock).await?,
         };
@@ -109,11 +113,11 @@ impl<'a> Planner<'a> {
 
     /// Returns `None` if an online member did not respond. A plan moves nothing off such a member, so all its instances
     /// would count as unmovable.
-    async fn drain(&self, facts: &Facts, listed: &Member) -> Result<Option<Evacuation>, PlanError> {
-        let Request { client, policy, .. } = self.request;
+    async fn drain(&self, examiner: &Examiner<'_>, listed: &Member) -> Result<Option<Evacuation>, PlanError> {
         let member = MemberName(listed.server_name.clone());
         let goal = Goal::Drain(member.clone());
-        let planned = Box::pin(plan::for_measured(client, facts, policy, &goal, self.options())).await?;
+        let planned =
+            Box::pin(plan::for_measured(examiner, self.request.policy, &goal, self.options())).await?;
         let is_silent = listed.status == "Online" && finds_offline(&planned.plan, &member);
         Ok((!is_silent).then(|| Evacuation::from_plan(&member, &planned)))
     }

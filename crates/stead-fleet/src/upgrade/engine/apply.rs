@@ -120,7 +120,7 @@ impl std::fmt::Debug for Context<'_> {
 
 async fn observe(context: Context<'_>) -> Result<Observed, AccessError> {
     let report = |member| (context.emit)(Event::Waiting(format!("the heartbeat of {member} is late")));
-    let health = health_after_heartbeats(context.world, report).await?;
+    let health = context.world.inspect(health_after_heartbeats(context.world, report).await?).await?;
     let client = context.world.connect().await?;
     let server = client.server_info().await?;
     let members: Vec<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();

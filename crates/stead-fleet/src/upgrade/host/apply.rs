@@ -13,7 +13,7 @@ use super::{
     storage,
 };
 use crate::{
-    health::{ApiState, Kind, Level, Problem},
+    health::{ApiState, Health, Kind, Level, Problem},
     maintenance::{evacuation, evacuation::EvacuationError},
     rebalance,
     rebalance::{Clock, Outcome, Request, StartWindow},
@@ -259,11 +259,16 @@ async fn plan_turns(context: Context<'_>, options: &UpgradeOptions) -> Result<Pl
             obstacles: vec![reason.to_string()],
         })?;
     }
-    let mut kernels = BTreeMap::new();
-    for member in health.members.iter().filter(|_| options.only_needed).map(|m| MemberName(m.name.clone())) {
-        kernels.extend(installed_kernels(context.request.shell, &member).await.map(|found| (member, found)));
-    }
-    let evacuations = Box::pin(evacuation::plan_each(context.request, context.clock)).await?;
+    let kernels = match options.only_needed {
+        true => installed_kernels(context.request.shell, &health).await,
+        false => BTreeMap::new(),
+    };
+    // Both take many round trips, and may wait for a second look at the cluster.
+    let (health, evacuations) = tokio::join!(
+        context.world.inspect(health),
+        Box::pin(evacuation::plan_each(context.request, context.clock))
+    );
+    let (health, evacuations) = (health?, evacuations?);
     let begun = progress_file(context).await?.read()?.filter(|left| left.step > 0);
     let unfinished = begun.and_then(|left| left.turns.into_iter().next());
     let unfinished = unfinished.filter(|turn| turn.steps.contains(&Step::Restore)).map(|turn| turn.member);
@@ -288,12 +293,14 @@ fn resumable(saved: Progress, options: &UpgradeOptions) -> Result<Progress, Upgr
     Err(UpgradeError::OptionsDiffer(member))
 }
 
-async fn installed_kernels(shell: &dyn Shell, member: &MemberName) -> Option<HostKernels> {
-    if !shell.reaches(&member.0) {
-        return None;
-    }
-    let output = shell.run(&member.0, &QUERY.map(str::to_owned)).await.ok()?;
-    HostKernels::parse(&output.stdout)
+/// Returns the kernels of each member that the shell reaches.
+async fn installed_kernels(shell: &dyn Shell, health: &Health) -> BTreeMap<MemberName, HostKernels> {
+    let query = async |member: &str| {
+        let output = shell.run(member, &QUERY.map(str::to_owned)).await.ok()?;
+        Some((MemberName::from(member), HostKernels::parse(&output.stdout)?))
+    };
+    let reached = health.members.iter().filter(|m| shell.reaches(&m.name));
+    join_all(reached.map(|m| query(&m.name))).await.into_iter().flatten().collect()
 }
 
 /// Returns the version of the engine that is installed on a member, which may differ from the running one.
