@@ -36,7 +36,8 @@ wait_for() { # NODE: until its daemon answers; its directory is then in state[NO
         read -r child <"/proc/${pids[$1]}/task/${pids[$1]}/children" || :
     done
     state[$1]=/proc/${child%% *}/root/var/lib/incus
-    until [ -S "${state[$1]}/unix.socket" ]; do nap; done
+    # Until the node has changed its root, this path leads to the daemon of the host.
+    until [ ! "/proc/${child%% *}/root" -ef / ] && [ -S "${state[$1]}/unix.socket" ]; do nap; done
 }
 ask() { # NODE METHOD PATH [BODY]
     local answer
