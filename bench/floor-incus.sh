@@ -75,7 +75,8 @@ if [ "$kept" ]; then
     for ((n = count - 1; n >= 0; n--)); do
         read -r child <"/proc/${pids[n]}/task/${pids[n]}/children" || :
         kill -PWR "${child%% *}"
-        while kill -0 "${pids[n]}" 2>/dev/null; do nap; done
+        # Not `kill -0`, which succeeds for a zombie. Bash sometimes misses an exit until it next waits for a child.
+        while [ -e "/proc/${pids[n]}/exe" ]; do nap; done
         wait "${pids[n]}" || :
         rm -f "$kept/$n/unix.socket"
         start_daemon "$n"
