@@ -52,7 +52,9 @@ pub fn settings_come_from_the_database(f: &Fleet) {
     f.w.ok(&["up", f.name]);
     f.await_members();
     for (name, _, pool) in instances {
-        let line = format!("{name} stays on node3: its root disk is in the local pool {pool}\n");
+        let line = format!(
+            "{name} stays on node3: its root disk is in the local pool {pool}, and it has no replica\n"
+        );
         assert!(output.code == 1 && output.stdout.contains(&line), "{output:?}");
         f.delete(name);
     }
