@@ -172,7 +172,7 @@ impl MemberSteps {
         }
     }
 
-    /// Returns `None` unless the node has instances of Incus or LXD.
+    /// Returns `None` unless the node has instances of Incus or LXD, or a move is unfinished.
     async fn moves_of<'a>(
         &'a self,
         node: &'a NodeName,

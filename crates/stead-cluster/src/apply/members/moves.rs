@@ -3,7 +3,10 @@
 //! This host can run commands on all members, so it can protect moves that an agent would have to refuse. It also does not
 //! depend on the release of the agents.
 
-use super::{engine_address, records::Records};
+use super::{
+    engine_address,
+    records::{Records, has_unfinished_moves},
+};
 use crate::{
     Cluster, ClusterError, Events,
     access::{agent_shell::AgentTransport, client_env},
@@ -32,7 +35,9 @@ pub(crate) struct Moves<'a> {
 }
 
 impl<'a> Moves<'a> {
-    /// Returns `None` if the database, as `through` reads it, has no instance or volume on the node.
+    /// Returns `None` if the database, as `through` reads it, has no instance or volume on the node, and no unfinished move.
+    ///
+    /// An interrupted move can have taken the node's last instance. Only a shell can then find the best copy of it.
     pub(crate) async fn if_occupied(
         cluster: &'a Cluster,
         node: &'a NodeName,
@@ -40,7 +45,8 @@ impl<'a> Moves<'a> {
         engine: &EngineFacts,
     ) -> Result<Option<Self>, ClusterError> {
         let address = engine_address(&cluster.layout.node_spec_dir(node));
-        match Records::read(through, engine).await?.for_node(node, address).is_empty() {
+        let is_empty = Records::read(through, engine).await?.for_node(node, address).is_empty();
+        match is_empty && !has_unfinished_moves(through, engine).await? {
             true => Ok(None),
             false => Self::connect(cluster, node).await,
         }

@@ -14,7 +14,9 @@ use stead_agent::Client;
 use stead_core::{
     EngineFacts, NodeName,
     engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
+    instance::UNPROVEN,
 };
+use stead_incus::should_run;
 
 /// Lists the instances and custom volumes of each member. Volume type 2 means a custom volume in both Incus and LXD.
 /// Volumes in shared pools do not belong to any member.
@@ -92,6 +94,19 @@ impl Records {
         found.sort();
         found
     }
+}
+
+/// Returns whether any move in the cluster has stopped an instance, and has not started it or proven its volume yet.
+pub(super) async fn has_unfinished_moves(
+    member: &Client,
+    engine: &EngineFacts,
+) -> Result<bool, ClusterError> {
+    let query = format!(
+        "SELECT key FROM nodes_config WHERE key LIKE '{}%' \
+         UNION ALL SELECT key FROM instances_config WHERE key='{UNPROVEN}' LIMIT 1",
+        should_run::KEY_PREFIX
+    );
+    Ok(sql(member, engine, &query).await?.pointer("/Results/0/rows/0").is_some())
 }
 
 /// Returns whether a node that is waiting to join has found a pool with data, which it will recover when it joins.

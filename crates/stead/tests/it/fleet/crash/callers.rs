@@ -18,6 +18,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use stead_fleet::hold;
 use stead_testkit::{stead_test, wait::within};
 
 /// Returns a guest whose snapshot rules out a copy while it runs.
@@ -96,6 +97,25 @@ fn scaling_down() {
     lab.f.w.ok(&scale);
     guest.assert_sound("after the second scale");
     assert_eq!(lab.f.instances().len(), 1);
+    lab.f.w.down(lab.f.name);
+}
+
+#[stead_test(engine, long)]
+fn scaling_down_finishes_the_move_of_the_last_instance() {
+    let lab = Lab::up("cr-scale-last", "incus-node");
+    lab.sh("node1", "incus cluster unset node1 scheduler.instance");
+    lab.f.w.ok(&["cluster", "scale", lab.f.name, "2"]);
+    let guest = Guest::start(&lab, BTRFS, 1, &[]);
+    let (scale, steps) = (["cluster", "scale", lab.f.name, "1"], tempfile::tempdir().unwrap());
+    fs::write(steps.path().join("move-source-given-up.hold"), "").unwrap();
+    let mut first = lab.f.w.command(&scale).env(hold::VARIABLE, steps.path()).spawn().unwrap();
+    within(RECOVERY_TIMEOUT, "the guest has left", || {
+        steps.path().join("move-source-given-up.reached").exists()
+    });
+    first.kill().unwrap();
+    first.wait().unwrap();
+    lab.f.w.ok(&scale);
+    guest.assert_sound("after the second scale");
     lab.f.w.down(lab.f.name);
 }
 
